@@ -1,13 +1,15 @@
 """/internal/containers/ID, /internal/volumes/ID: what members ask of each other while a container or a volume moves.
 Only members may ask."""
 
+import re
+
 from quart.wrappers import Response
 
 from lxdnode.api.request import Call
 from lxdnode.api.responses import empty, raw
 from lxdnode.api.route import route
 from lxdnode.node.containers.moves.receiving import Handover
-from lxdnode.node.errors import Forbidden
+from lxdnode.node.errors import Forbidden, Invalid
 
 
 @route("POST", "/internal/containers/<id>/receive", long=True, body=Handover)
@@ -39,10 +41,14 @@ async def send_files(call: Call) -> None:
 
 @route("GET", "/internal/containers/<id>/volumes")
 async def send_volumes(call: Call) -> Response:
-    """The volumes of a container that moves away and of its snapshots in one stream, from a pool on btrfs or ZFS."""
+    """The volumes of a container that moves away and of its snapshots in one stream, from a pool on btrfs or ZFS.
+    `move` names this move, `last` the one of which the asking member has kept what was sent."""
     if call.caller.member is None:
         raise Forbidden()
-    return raw(call.parts.containers.moves.volumes(call.arguments["id"]))
+    move, last = call.query.get("move", ""), call.query.get("last", "")
+    if not re.fullmatch("[0-9a-f]{0,64}", move + last):
+        raise Invalid("move and last are words of 32 hexadecimal digits")
+    return raw(call.parts.containers.moves.volumes(call.arguments["id"], move, last))
 
 
 @route("POST", "/internal/volumes/<id>/release", long=True)

@@ -10,13 +10,15 @@ import struct
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path, PurePath
 from typing import ClassVar, Protocol
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import stream
+from lxdnode.drivers.undo import Undo
 
 POOLS = "storage-pools"
 """The directory below the state directory in which pools are mounted, by name."""
@@ -91,11 +93,13 @@ class Capabilities:
 
     `quotas`: volumes can be limited in size.
     `optimized_images`: containers are cloned from a volume of their image instead of being unpacked each time.
-    `loses_newer`: a restore removes the snapshots that are newer, which `zfs.remove_snapshots` must allow."""
+    `loses_newer`: a restore removes the snapshots that are newer, which `zfs.remove_snapshots` must allow.
+    `subvolumes`: volumes are those of btrfs. Backups and other servers have their streams, and moves leave a base."""
 
     quotas: bool = False
     optimized_images: bool = False
     loses_newer: bool = False
+    subvolumes: bool = False
 
 
 @dataclass(frozen=True)
@@ -210,6 +214,21 @@ class Driver(ABC):
         """Makes a volume with the content of another, which may be in the pool `origin`; returns its path. `still` lets
         a container that runs on the source stand still, so that the copy is of one moment."""
 
+    async def copy_volumes(
+        self,
+        sources: Sequence[Volume],
+        targets: Sequence[Volume],
+        *,
+        origin: "Driver | None" = None,
+        still: Still | None = None,
+    ) -> None:
+        """As `copy_volume`, for volumes that belong together: all are made, or none. Snapshots come first, the oldest
+        first. `still` is for the last one."""
+        async with Undo() as undo:
+            for source, target in reversed(list(zip(sources, targets, strict=True))):
+                await self.copy_volume(source, target, origin=origin, still=still if source == sources[-1] else None)
+                undo.add(f"remove {target}", self.delete_volume, target)
+
     @abstractmethod
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
         """Gives a volume the content of a snapshot again; its own keys count on. Can be repeated after a crash, which
@@ -245,11 +264,38 @@ class Sender(Driver):
 
     @abstractmethod
     def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
-        """A container's snapshots, the oldest first, and the container."""
+        """A container's snapshots, the oldest first, and the container; or one volume of any kind. What is written
+        to them after the first block has come is not sent."""
 
     @abstractmethod
     async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
-        """Makes volumes of what `send` gave on another host that is trusted."""
+        """Makes volumes of what `send` gave in another pool, on a host that is trusted. What was made may stay when
+        it fails, for the caller to remove."""
+
+    def _gains_by_streams(self, origin: Driver) -> bool:
+        """Whether what comes from a pool of the same driver is better sent than copied one by one."""
+        return origin.mount_point != self.mount_point
+
+    async def copy_volumes(
+        self,
+        sources: Sequence[Volume],
+        targets: Sequence[Volume],
+        *,
+        origin: Driver | None = None,
+        still: Still | None = None,
+    ) -> None:
+        if not isinstance(origin, type(self)) or not self._gains_by_streams(origin):
+            await super().copy_volumes(sources, targets, origin=origin, still=still)
+            return
+        async with Undo() as undo, aclosing(origin.send(sources)) as blocks:
+            for target in targets:
+                if await self.has_volume(target):
+                    raise DriverError(f"{self.place(target)} exists already; it is not taken over as {target}")
+                undo.add(f"remove {target}", self.delete_volume, target)
+            async with still() if still else nullcontext():
+                first = await anext(blocks)
+            async with aclosing(stream.joined(first, blocks)) as whole:
+                await self.receive(targets, whole)
 
 
 # The directory of a pool, which only root may enter. What lies below belongs to containers: a file there may be

@@ -49,3 +49,10 @@ async def feed(process: trio.Process, chunks: AsyncIterator[bytes]) -> None:
     except trio.BrokenResourceError:
         pass  # It has ended, and its status says why.
     await process.stdin.aclose()
+
+
+async def joined(first: bytes, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+    """A stream with its beginning again, which somebody has read."""
+    yield first
+    async for chunk in chunks:
+        yield chunk

@@ -97,14 +97,10 @@ class Data:
 
     async def _copy(self, pool: str, name: str, size: str, origin: source.Copy) -> None:
         """Copies a container with its snapshots, perhaps into another pool."""
-        copied, storage = origin.container, self._storage
+        snapshots = [snapshot.name for snapshot in origin.snapshots]
         async with self._node.locks.hold(origin.id, "copy"):
             still = pause(self._runner.live(origin.id))
-            await storage.copy_container(
-                pool, name, source_pool=copied.pool, source=copied.name, still=still, size=size
-            )
-            for snapshot in origin.snapshots:
-                await storage.snapshots.copy(pool, name, snapshot.name, copied.pool, copied.name, size)
+            await self._storage.copy_container(pool, name, origin.container, snapshots, size, still)
 
     async def _unpack(self, pool: str, name: str, size: str, origin: source.Archive) -> None:
         if origin.has_streams:
@@ -173,10 +169,8 @@ class Data:
 
     async def copy_to_pool(self, found: Expanded, pool: str, snapshots: Iterable[str]) -> None:
         """Copies what a stopped container has in its pool into another one, with the snapshots of these names."""
-        name, container, size, storage = found.name, found.container, root_size(found), self._storage
-        await storage.copy_container(pool, name, source_pool=container.pool, source=name, size=size)
-        for snapshot in snapshots:
-            await storage.snapshots.copy(pool, name, snapshot, container.pool, name, size)
+        container, size = found.container, root_size(found)
+        await self._storage.copy_container(pool, found.name, container, list(snapshots), size)
         await self.set_quota(msgspec.structs.replace(container, pool=pool), size or "0")
 
     async def secure(self, pool: str, name: str, snapshots: Iterable[str]) -> None:

@@ -158,6 +158,13 @@ SERVER_KEYS = Table(
             doc="host[:port] for the other members, if not the API's",
         ),
         Key("cluster.max_voters", _voters, "3", live=True, doc="Most members that vote"),
+        Key(
+            "cluster.move_cache_expiry",
+            _integer,
+            "24",
+            live=True,
+            doc="Hours for which members keep what a container on btrfs had when it moved; 0 keeps nothing",
+        ),
         Key("cluster.offline_threshold", _threshold, "20", live=True, extension="clustering"),
         Key(
             "core.debug_address",

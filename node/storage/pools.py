@@ -4,6 +4,7 @@ Owns which driver holds which pool, and the links from the state directory into 
 them (`storage.py` and `volumes.py` do)."""
 
 from collections.abc import Iterable
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 from lxdnode.drivers.errors import DriverError
@@ -37,10 +38,16 @@ class Pools(Keeper[Pool]):
     async def unmake(self, record: Pool) -> None:
         # One that was never made may lie over somebody's data: those stay. A shared one goes once (`shared.py`).
         pool = self.driver_of(record)
-        if record.part(self._node.member).state == "created" and not pool.is_shared:
-            await pool.delete()
-        else:
-            await pool.unmount()
+        async with self.held(record.name):
+            if record.part(self._node.member).state == "created" and not pool.is_shared:
+                await pool.delete()
+            else:
+                await pool.unmount()
+
+    def held(self, name: str) -> AbstractAsyncContextManager[None]:
+        """Keeps a pool from being unmounted during a block. It is for work in the background, of which the client that
+        deletes the pool knows nothing."""
+        return self._node.locks.hold(f"mounted:{name}", "clean up")
 
     def driver(self, name: str) -> Driver:
         """The driver of a pool that this member has. NotFound; NodeError when it is not ready here."""

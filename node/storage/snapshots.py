@@ -43,13 +43,6 @@ class Snapshots:
         await driver.copy_volume(source, _volume(container, name), still=still)
         self.link(pool, container)
 
-    async def copy(self, pool: str, container: str, name: str, source_pool: str, source: str, size: str = "") -> None:
-        """Makes a snapshot with the content of the one of the same name of another container, perhaps in another
-        pool."""
-        driver, origin = self._pools.driver(pool), self._pools.driver(source_pool)
-        await driver.copy_volume(_volume(source, name), _volume(container, name, size), origin=origin)
-        self.link(pool, container)
-
     async def fill(
         self, pool: str, container: str, name: str, fill: Fill, size: str = "", look: Look | None = None
     ) -> None:
@@ -69,9 +62,9 @@ class Snapshots:
         driver, origin = self._pools.driver(pool), self._pools.driver(source_pool)
         volume = Volume(Kind.CONTAINER, name, {"size": size})
         async with Undo() as undo:
-            path = await driver.copy_volume(_volume(source, snapshot), volume, origin=origin)
+            await driver.copy_volumes([_volume(source, snapshot)], [volume], origin=origin)
             undo.add(f"delete {volume}", driver.delete_volume, volume)
-            self._pools.link(name, path)
+            self._pools.link(name, driver.path(volume))
 
     async def restore(self, pool: str, container: str, name: str, config: Mapping[str, str]) -> None:
         """Gives a container the files of its snapshot again; the keys of its volume stay. Can be repeated after a
@@ -102,6 +95,11 @@ class Snapshots:
                 link.symlink_to(volumes)
         else:
             link.unlink(missing_ok=True)
+
+
+def volumes_of(container: str, snapshots: Iterable[str], size: str = "") -> list[Volume]:
+    """Those of some snapshots, then that of their container."""
+    return [*(_volume(container, name, size) for name in snapshots), Volume(Kind.CONTAINER, container, {"size": size})]
 
 
 def _volume(container: str, name: str, size: str = "") -> Volume:

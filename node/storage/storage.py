@@ -24,9 +24,9 @@ from lxdnode.node.storage import volume_rules
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import POOLS, VOLUMES, Pool
 from lxdnode.node.storage.shared import Shared
-from lxdnode.node.storage.snapshots import Snapshots
+from lxdnode.node.storage.snapshots import Snapshots, volumes_of
 from lxdnode.node.storage.strangers import Fill, Look, admit
-from lxdnode.node.storage.streams import Streams
+from lxdnode.node.storage.streams import Cargo, Streams
 from lxdnode.node.storage.volumes import Volumes, on_host
 from lxdnode.node.store.documents import Draft, View
 
@@ -37,8 +37,9 @@ class Unpacked:
     """Images that are unpacked once in a pool, and cloned from then on, where its driver can; they go with their image
     (spec/storage.md 6). Methods raise DriverError or NodeError."""
 
-    def __init__(self, node: Node, images: Images, volumes: Volumes) -> None:
+    def __init__(self, node: Node, pools: Pools, images: Images, volumes: Volumes) -> None:
         self._node = node
+        self._pools = pools
         self._images = images
         self._volumes = volumes
 
@@ -78,7 +79,8 @@ class Unpacked:
             return
         for pool_id, pool in view.all(POOLS):
             if id := volume_rules.holders(view, pool_id, fingerprint, "image").get(self._node.member):
-                await self._volumes.delete(pool.name, id, self._author)
+                async with self._pools.held(pool.name):
+                    await self._volumes.delete(pool.name, id, self._author)
 
     @property
     def _author(self) -> str:
@@ -93,7 +95,7 @@ class Storage(Pools):
         super().__init__(node)
         self.volumes = Volumes(node, self)
         self.shared = Shared(node, self)
-        self._unpacked = Unpacked(node, images, self.volumes)
+        self._unpacked = Unpacked(node, self, images, self.volumes)
         self.snapshots = Snapshots(node, self)
         self.streams = Streams(node, self)
 
@@ -104,7 +106,8 @@ class Storage(Pools):
 
     def reconcilers(self) -> list[Reconciler]:
         """What the daemon's loop runs for pools and volumes."""
-        return [*super().reconcilers(), self.volumes.reconciler(), self._unpacked.reconciler()]
+        of_volumes = (self.volumes.reconciler(), self._unpacked.reconciler(), *self.streams.bases.reconcilers())
+        return [*super().reconcilers(), *of_volumes]
 
     def custom_volumes(self, view: View, number: int) -> list[str]:
         """The names of a member's custom volumes, sorted."""
@@ -177,17 +180,13 @@ class Storage(Pools):
         return path
 
     async def copy_container(
-        self, pool: str, name: str, *, source_pool: str, source: str, still: Still | None = None, size: str = ""
-    ) -> Path:
-        """Makes the root volume of a container with the content of another one on this member, which may run (`still`,
-        see `Driver.copy_volume`); returns its path."""
-        driver, origin = self.driver(pool), self.driver(source_pool)
-        volume = Volume(Kind.CONTAINER, name, {"size": size})
-        async with Undo() as undo:
-            path = await driver.copy_volume(Volume(Kind.CONTAINER, source), volume, origin=origin, still=still)
-            undo.add(f"delete {volume}", driver.delete_volume, volume)
-            self.link(name, path)
-        return path
+        self, pool: str, name: str, source: Container, snapshots: Sequence[str], size: str, still: Still | None = None
+    ) -> None:
+        """Makes the root volumes of a container and its snapshots with the content of another one on this member, which
+        may run (`still`, see `Driver.copy_volume`)."""
+        sources, targets = volumes_of(source.name, snapshots), volumes_of(name, snapshots, size)
+        await self.driver(pool).copy_volumes(sources, targets, origin=self.driver(source.pool), still=still)
+        self._link_all(pool, name)
 
     async def fill_container(self, pool: str, name: str, fill: Fill, size: str = "", look: Look | None = None) -> None:
         """Makes the root volume of a container with what `fill(path)` puts there (see `admit`)."""
@@ -205,12 +204,10 @@ class Storage(Pools):
         await self.streams.unpack(pool, name, tarball, snapshots, size)
         self._link_all(pool, name)
 
-    async def receive_from_member(
-        self, pool: str, name: str, snapshots: Sequence[str], chunks: AsyncIterator[bytes], size: str = ""
-    ) -> None:
+    async def receive_from_member(self, cargo: Cargo, chunks: AsyncIterator[bytes], size: str = "") -> None:
         """Makes the root volumes of a container and its snapshots of what another member sends."""
-        await self.streams.receive_from_member(pool, name, snapshots, chunks, size)
-        self._link_all(pool, name)
+        await self.streams.receive_from_member(cargo, chunks, size)
+        self._link_all(cargo.pool, cargo.name)
 
     async def receive_from_server(
         self, pool: str, name: str, sink: Sink, looks: Mapping[str, Look], size: str = ""

@@ -8,26 +8,45 @@ what the streams of other drivers are, which members send each other as well: th
 import uuid
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import trio
 
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import archive, tree
-from lxdnode.drivers.storage.base import DIRECTORIES, Driver, Kind, Sender, Still, Volume
-from lxdnode.drivers.storage.btrfs import streams, subvolumes
+from lxdnode.drivers.storage.base import Driver, Sender, Still, Volume
+from lxdnode.drivers.storage.btrfs import places, streams
+from lxdnode.drivers.storage.btrfs.places import Place
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.migration.messages import Snapshot, Subvolume
 from lxdnode.node.migration.session import Sink
 from lxdnode.node.node import Node
+from lxdnode.node.storage.bases import Bases
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.strangers import Fill, Look, admit, trust
+from lxdnode.node.storage.snapshots import volumes_of
+from lxdnode.node.storage.strangers import Fill, Look, admit
 
 BACKEND = "btrfs"
-_PLACE = ".streams-"
 _DESCRIPTION = "backup.yaml"
 _GROWTH, _LEAST = 3, 1 << 30
 """Bytes of a file system for each byte of streams, and at least: small files take more room than in their stream."""
+
+
+@dataclass(frozen=True)
+class Cargo:
+    """What goes from one member to another: a container, with the names of its snapshots, the oldest first.
+
+    The receiver chooses `move`, the word under which both keep a base (`bases.py`), and tells the one that it has in
+    `last`. An older version says neither."""
+
+    id: str
+    pool: str
+    name: str
+    snapshots: Sequence[str]
+    move: str = ""
+    last: str = ""
 
 
 class Streams:
@@ -36,14 +55,15 @@ class Streams:
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
         self._pools = pools
+        self.bases = Bases(node, pools)
 
     def are_native(self, pool: str) -> bool:
-        """Whether containers in this pool can be sent and received as streams."""
-        return self._pools.driver(pool).name == BACKEND
+        """Whether containers in this pool go to other servers, and into backups, as streams."""
+        return self._pools.driver(pool).capabilities.subvolumes
 
     def are_sent(self, pool: str) -> bool:
-        """Whether members send each other containers in this pool as streams, of btrfs or of its driver."""
-        return self.are_native(pool) or isinstance(self._pools.driver(pool), Sender)
+        """Whether members send each other containers in this pool as streams."""
+        return isinstance(self._pools.driver(pool), Sender)
 
     @asynccontextmanager
     async def sealed(
@@ -53,46 +73,33 @@ class Streams:
         oldest first, then the container. With each comes the one to which its stream says the difference, if any.
 
         `still`: see `Driver.copy_volume`. `description`: the `backup.yaml` that each gets."""
-        driver, paths = self._pools.driver(pool), list[Path]()
-        async with _place_in(driver) as place:
-            for number, volume in enumerate(_volumes(name, snapshots)):
-                copy = Volume(place.kind, f"{place.name}/{number}")
-                path = await driver.copy_volume(volume, copy, still=still if volume.kind is Kind.CONTAINER else None)
-                if description:
-                    await tree.remove(path / _DESCRIPTION)  # Whoever made the image may have put a link there.
-                    (path / _DESCRIPTION).write_bytes(description)
-                await trio.to_thread.run_sync(subvolumes.seal, path)
-                paths.append(path)
-            yield await trio.to_thread.run_sync(with_bases, paths)
+        async with places.made(self._pools.driver(pool)) as place:
+            paths = await place.copy(volumes_of(name, snapshots), still)
+            for path in paths if description else ():
+                await tree.remove(path / _DESCRIPTION)  # Whoever made the image may have put a link there.
+                (path / _DESCRIPTION).write_bytes(description)
+            yield await trio.to_thread.run_sync(places.seal, paths)
 
-    async def send(self, pool: str, name: str, snapshots: Sequence[str]) -> AsyncIterator[bytes]:
-        """The volumes of a container and of its snapshots, the oldest first."""
-        driver = self._pools.driver(pool)
-        if isinstance(driver, Sender):
-            async with aclosing(driver.send(_volumes(name, snapshots))) as blocks:  # Its snapshots go with it.
-                async for block in blocks:
-                    yield block
-            return
-        async with self.sealed(pool, name, snapshots) as found:
-            for path, base in found:
-                async with aclosing(streams.send(path, base)) as blocks:  # Nothing that is being sent can be removed.
-                    async for block in blocks:
-                        yield block
+    async def send(self, cargo: Cargo) -> AsyncIterator[bytes]:
+        """The volumes of a container and of its snapshots."""
+        async with self._end(cargo) as end, aclosing(end.send(volumes_of(cargo.name, cargo.snapshots))) as blocks:
+            async for block in blocks:
+                yield block
 
-    async def receive_from_member(
-        self, pool: str, name: str, snapshots: Sequence[str], chunks: AsyncIterator[bytes], size: str
-    ) -> None:
-        """Makes these volumes of what `send` gave on another member. What was made stays when it fails, for the caller
-        to remove."""
-        driver, volumes = self._pools.driver(pool), _volumes(name, snapshots, size)
-        if isinstance(driver, Sender):
-            await driver.receive(volumes, chunks)  # The kernel of a member has made it: there is nothing to look for.
-            return
-        async with _place_in(driver) as place:
-            names = [str(number) for number in range(len(volumes))]
-            received = await streams.receive(chunks, driver.path(place), names)
-            for path, volume in zip(received, volumes, strict=True):
-                await _make_volume(driver, place, path, driver, volume, look=trust)
+    async def receive_from_member(self, cargo: Cargo, chunks: AsyncIterator[bytes], size: str) -> None:
+        """Makes these volumes of what `send` gave on another member, which is trusted. What was made may stay when it
+        fails, for the caller to remove."""
+        async with self._end(cargo) as end:
+            await end.receive(volumes_of(cargo.name, cargo.snapshots, size), chunks)
+
+    def _end(self, cargo: Cargo) -> AbstractAsyncContextManager[Place | Sender]:
+        """What sends or receives at this end of a move."""
+        driver = self._pools.driver(cargo.pool)
+        if driver.capabilities.subvolumes and cargo.move:
+            return self.bases.renewing(cargo.pool, cargo.id, cargo.move, cargo.last)
+        if not isinstance(driver, Sender):
+            raise DriverError(f'The driver of storage pool "{cargo.pool}" has no streams')
+        return nullcontext(driver)
 
     async def unpack(self, pool: str, name: str, tarball: Path, snapshots: Sequence[str], size: str) -> None:
         """Makes the volumes of a container and of its snapshots, the oldest first, of what a plain tarball has. What
@@ -100,21 +107,21 @@ class Streams:
         driver = self._pools.driver(pool)
         members = [*(f"{archive.SNAPSHOTS}/{one}.bin" for one in snapshots), f"{archive.CONTAINER}.bin"]
         # One at a time: the kernel finds the base of a difference by its UUID, and could find that of another import.
-        async with self._node.locks.hold(f"streams:{pool}", "import"), self._place(driver, tarball) as (holder, place):
-            received = await streams.unpack(tarball, members, holder.path(place))
-            for path, volume in zip(received, _volumes(name, snapshots, size), strict=True):
-                await _make_volume(holder, place, path, driver, volume)
+        async with self._node.locks.hold(f"streams:{pool}", "import"), self._place(driver, tarball) as place:
+            received = await streams.unpack(tarball, members, place.path)
+            for path, volume in zip(received, volumes_of(name, snapshots, size), strict=True):
+                await _make_volume(place, path, driver, volume)
 
     async def receive_from_server(self, pool: str, name: str, sink: Sink, looks: Mapping[str, Look], size: str) -> None:
         """Makes the volumes of a container and of its snapshots of what another server sends. `looks`: see `admit`, by
         the names of snapshots. What was made stays when it fails, for the caller to remove."""
         driver, snapshots = self._pools.driver(pool), [one.name for one in sink.header.snapshots]
-        async with self._turn(pool, sink.header.snapshots), _place_in(driver) as place:
-            received = await _receive(sink, name, driver.path(place))
-            for volume, snapshot in zip(_volumes(name, snapshots, size), [*snapshots, ""], strict=True):
+        async with self._turn(pool, sink.header.snapshots), places.made(driver) as place:
+            received = await _receive(sink, name, place.path)
+            for volume, snapshot in zip(volumes_of(name, snapshots, size), [*snapshots, ""], strict=True):
                 (_, whole), *inner = [(one.path, path) for one, path in received if one.snapshot == snapshot]
-                fill = partial(_complete, inner=[(at, driver.path(place) / path) for at, path in inner])
-                await _make_volume(driver, place, whole, driver, volume, fill, looks.get(snapshot))
+                fill = partial(_complete, inner=[(at, place.path / path) for at, path in inner])
+                await _make_volume(place, whole, driver, volume, fill, looks.get(snapshot))
 
     def _turn(self, pool: str, snapshots: Sequence[Snapshot]) -> AbstractAsyncContextManager[None]:
         """Lets two copies of one container follow each other, for the reason that `unpack` has: LXD sends a snapshot
@@ -123,19 +130,19 @@ class Streams:
         return self._node.locks.hold(f"streams:{pool}:{same}", "copy") if same else nullcontext()
 
     @asynccontextmanager
-    async def _place(self, driver: Driver, tarball: Path) -> AsyncIterator[tuple[Driver, Volume]]:
-        """A volume in which streams can be received, and the pool that it is in."""
-        if driver.name == BACKEND:
-            async with _place_in(driver) as place:
-                yield driver, place
+    async def _place(self, driver: Driver, tarball: Path) -> AsyncIterator[Place]:
+        """Where the streams of a tarball are received."""
+        if driver.capabilities.subvolumes:
+            async with places.made(driver) as place:
+                yield place
             return
-        own = self._directory / f"{_PLACE}{uuid.uuid4()}"
+        own = self._directory / str(uuid.uuid4())
         size = max((await trio.Path(tarball).stat()).st_size * _GROWTH, _LEAST)
         try:
             holder = _open(own, str(size))
             await holder.create()
-            async with _place_in(holder) as place:
-                yield holder, place
+            async with places.made(holder) as place:
+                yield place
         finally:
             with trio.CancelScope(shield=True):
                 await _remove(own)
@@ -150,8 +157,7 @@ class Streams:
         for path in list(self._directory.glob("*")):
             await _remove(path)
         for driver in self._pools.usable():
-            for path in list((driver.mount_point / DIRECTORIES[Kind.IMAGE][0]).glob(f"{_PLACE}*")):
-                await driver.delete_volume(Volume(Kind.IMAGE, path.name))
+            await places.tidy(driver)
 
 
 def _open(directory: Path, size: str = "") -> Driver:
@@ -161,31 +167,6 @@ def _open(directory: Path, size: str = "") -> Driver:
 async def _remove(directory: Path) -> None:
     await _open(directory).delete()
     await tree.remove(directory)
-
-
-def with_bases(paths: Sequence[Path]) -> list[tuple[Path, Path | None]]:
-    """Each subvolume with the one before it, if both are of one origin. Those of volumes that were copied file by file
-    (into another pool, or from another server) are not: the kernel takes files with the same number for the same."""
-    pairs = zip(paths, [None, *paths], strict=False)
-    return [(path, base if base and subvolumes.born(base) == subvolumes.born(path) else None) for path, base in pairs]
-
-
-@asynccontextmanager
-async def _place_in(driver: Driver) -> AsyncIterator[Volume]:
-    """A volume on btrfs in which others can be, during the block."""
-    place = Volume(Kind.IMAGE, f"{_PLACE}{uuid.uuid4()}")
-    try:
-        await driver.create_volume(place)
-        yield place
-    finally:
-        with trio.CancelScope(shield=True):
-            await driver.delete_volume(place)
-
-
-def _volumes(name: str, snapshots: Sequence[str], size: str = "") -> list[Volume]:
-    """Those of the snapshots, then that of the container."""
-    of_snapshots = [Volume(Kind.SNAPSHOT, f"{name}/{one}", {"size": size}) for one in snapshots]
-    return [*of_snapshots, Volume(Kind.CONTAINER, name, {"size": size})]
 
 
 async def _receive(sink: Sink, name: str, place: Path) -> list[tuple[Subvolume, Path]]:
@@ -206,15 +187,9 @@ async def _complete(volume: Path, inner: Iterable[tuple[str, Path]] = ()) -> Non
 
 
 async def _make_volume(
-    holder: Driver,
-    place: Volume,
-    path: Path,
-    driver: Driver,
-    volume: Volume,
-    fill: Fill = _complete,
-    look: Look | None = None,
+    place: Place, path: Path, driver: Driver, volume: Volume, fill: Fill = _complete, look: Look | None = None
 ) -> None:
     """Makes a volume of the subvolume at a path in a place."""
-    await driver.copy_volume(Volume(place.kind, f"{place.name}/{path}"), volume, origin=holder)
+    await driver.copy_volume(place.volume(path), volume, origin=place.pool)
     async with driver.mounted(volume) as files:
         await admit(files, fill, look)

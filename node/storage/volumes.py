@@ -120,7 +120,7 @@ class Volumes:
         origin = self._pools.driver(source_pool)
 
         async def make(driver: Driver) -> None:
-            await driver.copy_volume(on_host(source), on_host(copied), origin=origin)
+            await driver.copy_volumes([on_host(source)], [on_host(copied)], origin=origin)
 
         def confirm(draft: Draft, pool_id: str, copy: str) -> None:
             volume_rules.confirm(draft, pool_id, copy)

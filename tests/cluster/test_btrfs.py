@@ -176,7 +176,7 @@ def test_a_move_keeps_what_snapshots_share_and_the_limit(cluster: Cluster, image
     for number in range(3):
         cluster[1].lxc("restore", "c1", f"s{number}")
         assert cluster[1].request("GET", f"{path}/count")[2] == str(number).encode()
-    assert not list((cluster[3].mounted / "storage-pools/fast/images").glob(".*"))
+    assert not list((cluster[3].mounted / "storage-pools/fast/images").glob(".streams-*"))
     cluster[1].lxc("delete", "c1")
     cluster[1].delete(POOL)
     cluster[1].delete(f"/1.0/images/{fingerprint}")

@@ -3,20 +3,16 @@
 import os
 import struct
 import uuid
-from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from pathlib import Path
-from typing import cast
-from unittest.mock import Mock
 
 import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
-from lxdnode.drivers.storage.btrfs import streams, subvolumes
-from lxdnode.drivers.storage.registry import find
-from lxdnode.node.storage.streams import Streams, with_bases
+from lxdnode.drivers.storage.btrfs import places, streams, subvolumes
+from lxdnode.drivers.storage.btrfs.driver import Btrfs
 from tests.drivers.test_storage_conformance import mounted_btrfs
 from tests.escape.test_streams import END, INODE, MKFILE, PATH, SUBVOL, TRANSACTION, UUID, command
 
@@ -68,12 +64,11 @@ async def test_a_pipe_holds_up_a_stream_for_a_while(tmp_path: Path, monkeypatch:
 
 async def test_a_stream_that_breaks_off_leaves_nothing(tmp_path: Path) -> None:
     """As when the member dies to which a container moves."""
-    made = find("btrfs")(tmp_path, "p1", {"size": "512MiB"})
-    pool = find("btrfs")(tmp_path, "p1", await made.create())
+    made = Btrfs(tmp_path, "p1", {"size": "512MiB"})
+    pool = Btrfs(tmp_path, "p1", await made.create())
     try:
         (await pool.create_volume(Volume(Kind.CONTAINER, "c1")) / "file").write_bytes(os.urandom(20 << 20))
-        sent = Streams(Mock(), Mock(driver=lambda _name: pool)).send("p1", "c1", [])
-        async with aclosing(cast(AsyncGenerator[bytes, None], sent)) as blocks:
+        async with aclosing(pool.send([Volume(Kind.CONTAINER, "c1")])) as blocks:
             await anext(blocks)
         assert list((pool.mount_point / "images").iterdir()) == []
     finally:
@@ -88,4 +83,4 @@ def test_only_what_is_of_one_origin_is_told_as_a_difference(tmp_path: Path) -> N
         subvolumes.snapshot(first, second)
         subvolumes.snapshot(second, third)
         subvolumes.create(other)
-        assert with_bases(paths) == [(first, None), (second, first), (third, second), (other, None)]
+        assert places.seal(paths) == [(first, None), (second, first), (third, second), (other, None)]

@@ -22,7 +22,7 @@ FILES = (
     *COMMON,
     *(f"node/containers/moves/{name}.py" for name in ("passes", "returns", "transfers")),
     "node/storage/streams.py",
-    "drivers/storage/btrfs/streams.py",
+    *(f"drivers/storage/btrfs/{name}.py" for name in ("bases", "places", "streams")),
     "drivers/storage/stream.py",
 )
 SOURCE, TARGET = "source", "target"

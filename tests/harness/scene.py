@@ -49,8 +49,10 @@ def look(server: Daemon, keeper: int, prefix: str) -> Scene:
 
 
 def look_below(server: Daemon, keeper: int) -> Scene:
-    """What a server has on its disk alone, and is mounted there; `keeper` as above."""
+    """What a server has on its disk alone, and is mounted there; `keeper` as above. Bases of moves are left out: they
+    may be there or not."""
     found = [*_files(server.mounted), *_mounts(server.directory, keeper, []), *_all_subvolumes(server)]
+    found = [line for line in found if "/images/.base." not in line]
     return Scene(map(_plain, [*found, f"unknown {server.get('/internal/cluster/status')['unknown']}"]))
 
 

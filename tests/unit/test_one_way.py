@@ -43,6 +43,7 @@ ELSEWHERE = {
     "drivers/storage/archive.py: os.open": _TARBALL,
     "drivers/storage/btrfs/disk.py: run": "the file system of a pool",
     "drivers/storage/btrfs/driver.py: run": "mount and umount of a pool, and what holds its volumes",
+    "drivers/storage/btrfs/quotas.py: file.read_text": "the kernel's figures",
     "drivers/storage/btrfs/quotas.py: run": "the top of a volume",
     "drivers/storage/btrfs/streams.py: command.run": "the top of a subvolume, of which the kernel makes a stream",
     "drivers/storage/btrfs/streams.py: command.running": "the same",

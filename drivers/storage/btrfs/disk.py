@@ -9,7 +9,7 @@ import trio
 from lxdnode.drivers.command import run
 from lxdnode.drivers.storage import disks
 
-_KNOWN = Path("/sys/fs/btrfs")
+KNOWN = Path("/sys/fs/btrfs")
 """What the kernel says of the file systems that are mounted."""
 
 
@@ -46,7 +46,7 @@ async def find(device: Path, label: str) -> str:
 async def leave_end(mount_point: Path) -> None:
     """Has a file system that somebody else has made, and that is mounted, leave the end of each of its devices as well.
     DriverError, also when one has less than 256 MiB: the kernel makes none so small."""
-    for device in (_KNOWN / await uuid_of(mount_point) / "devinfo").iterdir():
+    for device in (KNOWN / await uuid_of(mount_point) / "devinfo").iterdir():
         await run("btrfs", "filesystem", "resize", f"{device.name}:-{disks.END}", mount_point)
 
 

@@ -3,7 +3,8 @@
 Owns what volumes gain by being subvolumes; leaves the rest to the driver of plain directories."""
 
 import os
-from contextlib import nullcontext
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing, nullcontext
 from pathlib import Path
 from typing import ClassVar
 
@@ -13,8 +14,8 @@ from lxdnode.drivers.command import run
 from lxdnode.drivers.config import filled, parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import disks, tree
-from lxdnode.drivers.storage.base import Capabilities, Driver, Still, Volume, close_pool
-from lxdnode.drivers.storage.btrfs import disk, quotas, subvolumes
+from lxdnode.drivers.storage.base import Capabilities, Driver, Sender, Still, Volume, close_pool
+from lxdnode.drivers.storage.btrfs import disk, places, quotas, subvolumes
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.drivers.undo import Undo
 
@@ -22,13 +23,13 @@ _RECLAIM_LIMIT = 5.0
 """Seconds to wait for the room of a large volume, which the kernel goes on to free."""
 
 
-class Btrfs(Dir):
+class Btrfs(Dir, Sender):
     """`source` is a directory on btrfs, the pool's own file (when nothing is given), or a block device, in whose place
     the UUID of its file system is kept: devices change their names."""
 
     name: ClassVar[str] = "btrfs"
     version: ClassVar[str] = os.uname().release
-    capabilities = Capabilities(quotas=True, optimized_images=True)
+    capabilities = Capabilities(quotas=True, optimized_images=True, subvolumes=True)
 
     @property
     def _file(self) -> Path:
@@ -172,9 +173,21 @@ class Btrfs(Dir):
         await self._remove(before)
         await tree.sync_names(path.parent)
 
+    def _gains_by_streams(self, origin: Driver) -> bool:
+        """Within one file system, files that are copied share their data with the original."""
+        return subvolumes.file_system(origin.mount_point) != subvolumes.file_system(self.mount_point)
+
+    async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
+        async with places.made(self) as place, aclosing(place.send(volumes)) as blocks:
+            async for block in blocks:
+                yield block
+
+    async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
+        async with places.made(self) as place:
+            await place.receive(volumes, chunks)
+
     async def set_quota(self, volume: Volume, size: int) -> None:
         await quotas.limit(self.path(volume), size)
-        await tree.sync(self.path(volume))
 
     async def usage(self, volume: Volume) -> int | None:
         return await quotas.usage(self.path(volume))

@@ -43,23 +43,20 @@ def _sending(path: Path, base: Path | None) -> list[str | Path]:
     return ["btrfs", "send", "--quiet", *(("-p", base) if base else ()), path]
 
 
-async def receive(chunks: AsyncIterator[bytes], place: Path, names: Sequence[str]) -> list[Path]:
-    """Makes subvolumes of these names in `place`, which is one, of streams that follow each other; returns where they
-    are in it. DriverError."""
-    await _receive(chunks, place, ".")
-    if not await trio.to_thread.run_sync(lambda: all(_is_whole(place / name) for name in names)):
-        raise DriverError("The other member has sent something else than the volumes of the container")
-    return [Path(name) for name in names]
+async def receive(chunks: AsyncIterator[bytes], place: Path, folder: str, count: int) -> list[Path]:
+    """As `take`, for so many streams that follow each other, of subvolumes that are named by numbers from 0 on; returns
+    where they are in `place`."""
+    await take(chunks, place, folder)
+    paths = [Path(folder, str(number)) for number in range(count)]
+    if not await trio.to_thread.run_sync(lambda: all(_is_whole(place / path) for path in paths)):
+        raise DriverError("Something else has come than the volumes that were asked for")
+    return paths
 
 
 async def take(chunks: AsyncIterator[bytes], place: Path, folder: str) -> None:
     """Makes a subvolume in a new folder of `place`, a subvolume, of one stream. It may say the difference to those that
     were made there before. `find` follows when all have come. DriverError."""
     await trio.Path(place / folder).mkdir()
-    await _receive(chunks, place, folder)
-
-
-async def _receive(chunks: AsyncIterator[bytes], place: Path, folder: str) -> None:
     command.require("btrfs")
     words = ("bash", "-c", _RECEIVE, str(_MEMORY), folder)
     async with jail.running(

@@ -11,6 +11,8 @@ import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
+from uuid import UUID
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import is_directory
@@ -26,6 +28,8 @@ _CHILD = struct.Struct("QQ")
 _COUNT_AT, _DESCRIPTION_SIZE = 4088, 504
 _DESCRIPTION = struct.Struct("Q256sQQ")
 """The number of a subvolume, its name, the subvolume that it lies in, and the directory there."""
+_IDENTITY = struct.Struct("Q288x16s16s")
+_DESCRIBE_ALL, _FILE_SYSTEM = 0x8400941F, struct.Struct("16x16s992x")
 
 _HANDLE = struct.Struct("=IiQQI")
 _HANDLE_SIZE, _HANDLE_TYPE = 20, 0x4D
@@ -34,6 +38,27 @@ _TOP = 256
 _libc = ctypes.CDLL(None, use_errno=True)
 _STATX, _NO_LINK, _BIRTH = struct.Struct("80xqI164x"), 0x100, 0x800
 """Of `struct statx` the time of birth; its flag for a link itself, and the one that asks for that time."""
+
+
+class Identity(NamedTuple):
+    """`parent`: the UUID of the subvolume of which this one is a snapshot, zeros for none."""
+
+    number: int
+    uuid: bytes
+    parent: bytes
+
+
+def identify(path: Path) -> Identity:
+    """Which subvolume a directory is in. DriverError."""
+    with _failing(f"The btrfs subvolume {path} cannot be read"), _opened(path) as descriptor:
+        return Identity(*_IDENTITY.unpack_from(fcntl.ioctl(descriptor, _DESCRIBE, bytes(_DESCRIPTION_SIZE))))
+
+
+def file_system(path: Path) -> str:
+    """The UUID of the btrfs that a directory is in. DriverError."""
+    with _failing(f"The btrfs subvolume {path} cannot be read"), _opened(path) as descriptor:
+        [found] = _FILE_SYSTEM.unpack(fcntl.ioctl(descriptor, _DESCRIBE_ALL, bytes(_FILE_SYSTEM.size)))
+    return str(UUID(bytes=found))
 
 
 def is_subvolume(path: Path) -> bool:
@@ -76,6 +101,12 @@ def seal(path: Path) -> None:
     """Makes a subvolume read-only. DriverError."""
     with _failing(f"The btrfs subvolume {path} cannot be made read-only"), _opened(path) as descriptor:
         fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("Q", _READ_ONLY))
+
+
+def rename(path: Path, new: Path) -> None:
+    """Gives a subvolume, or a folder of them, another name. DriverError."""
+    with _failing(f"{path} cannot be renamed"):
+        path.rename(new)
 
 
 def sync(path: Path) -> None:

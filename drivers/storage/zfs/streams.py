@@ -98,15 +98,9 @@ async def receive(datasets: Datasets, names: Sequence[str], chunks: AsyncIterato
         async with command.running(
             *("bash", "-c", _RECEIVE, "receive", *words), name=f"receiving {places[-1]}", stdin=subprocess.PIPE
         ) as process:
-            await stream.feed(process, _joined(rest, chunks))
+            await stream.feed(process, stream.joined(rest, chunks))
         await datasets.let_go(snapshots)
     finally:
         with trio.CancelScope(shield=True):
             for name in spare:
                 await datasets.delete(name)
-
-
-async def _joined(first: bytes, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    yield first
-    async for chunk in chunks:
-        yield chunk

@@ -22,6 +22,7 @@ from lxdnode.node.containers.running.live import Live
 from lxdnode.node.containers.snapshots import checkpoints
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.members.rules import name_of
+from lxdnode.node.storage.streams import Cargo
 from lxdnode.node.store.documents import Draft
 from lxdnode.node.wire.sockets import Socket
 from lxdnode.node.wire.waiting import unless
@@ -123,10 +124,12 @@ class Moves(Receiving):
         async with self._storage.mounted(container.pool, container.name) as volume:
             await passes.send(volume, socket, is_last=is_last)
 
-    def volumes(self, id: str) -> AsyncIterator[bytes]:
-        """The volumes of a container that moves away, and of its snapshots, as btrfs and ZFS have them at once."""
+    def volumes(self, id: str, move: str, last: str) -> AsyncIterator[bytes]:
+        """The volumes of a container that moves away, and of its snapshots, as btrfs and ZFS have them at once.
+        `move`, `last`: see `Cargo`."""
         container = self._leaving(id)
-        return self._storage.streams.send(container.pool, container.name, self._data.snapshots(id))
+        cargo = Cargo(id, container.pool, container.name, self._data.snapshots(id), move, last)
+        return self._storage.streams.send(cargo)
 
     def _leaving(self, id: str) -> Container:
         container = self._get(id)

@@ -3,16 +3,20 @@ over (spec/clustering.md 8).
 
 Owns the order of data, processes and document at the new member."""
 
+import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Literal
 from urllib.parse import quote
 
 import msgspec
+import structlog
 import trio
 
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import stream
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.undo import Undo
@@ -25,8 +29,10 @@ from lxdnode.node.containers.records import Expanded, expand
 from lxdnode.node.containers.snapshots import checkpoints
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.storage.strangers import trust
+from lxdnode.node.storage.streams import Cargo
 from lxdnode.node.store.documents import Draft
 
+logger = structlog.get_logger(__name__)
 _PATIENCE = 30.0
 """Seconds for which a move waits until what another one has left in its way is removed."""
 
@@ -192,11 +198,21 @@ class Receiving(Endings):
 
     async def _fetch_streams(self, id: str, request: Handover, pool: str, snapshots: list[str], size: str) -> bool:
         """False when the other member has a version that sends none."""
-        url = f"/internal/containers/{id}/volumes"
-        async with self._node.peers.exchange(request.member, "GET", url) as exchange:
+        cargo = Cargo(id, pool, request.name, snapshots)
+        if last := self._storage.streams.bases.last_move(pool, id):
+            try:
+                return await self._fetch_since(last, request.member, cargo, size)
+            except DriverError as error:  # The base has gone with that. It may have taken the room, or been damaged.
+                logger.warning("all of a container is fetched again", container=request.name, error=str(error))
+        return await self._fetch_since("", request.member, cargo, size)
+
+    async def _fetch_since(self, last: str, member: int, cargo: Cargo, size: str) -> bool:
+        cargo = replace(cargo, move=uuid.uuid4().hex, last=last)
+        url = f"/internal/containers/{cargo.id}/volumes?move={cargo.move}&last={last}"
+        async with self._node.peers.exchange(member, "GET", url) as exchange:
             if exchange.status == 404:
                 return False
             if exchange.status != 200:
-                raise NodeError(f"member {request.member} answered {exchange.status} for {url}")
-            await self._storage.receive_from_member(pool, request.name, snapshots, exchange.chunks(), size)
+                raise NodeError(f"member {member} answered {exchange.status} for {url}")
+            await self._storage.receive_from_member(cargo, exchange.chunks(), size)
         return True

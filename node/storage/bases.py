@@ -1,0 +1,88 @@
+"""How long a member keeps the base of a container that has come or gone (drivers/storage/btrfs/bases.py).
+
+A base only saves time: it goes when its room may be needed, and nothing is lost with it."""
+
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import structlog
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.btrfs import bases
+from lxdnode.drivers.storage.btrfs.bases import Base
+from lxdnode.drivers.storage.btrfs.places import Place
+from lxdnode.node.containers.records import CONTAINERS
+from lxdnode.node.node import Node
+from lxdnode.node.reconcile.loop import Reconciler
+from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.storage.pools import Pools
+from lxdnode.raft.log import Log
+
+logger = structlog.get_logger(__name__)
+_EXPIRY = "cluster.move_cache_expiry"
+_HOUR = 3600.0
+_FULLEST = 0.5
+"""The share of a pool that may be used while it keeps bases."""
+_LOOK = 30.0
+"""Seconds between two looks at the pools: no event says that one fills."""
+
+
+class Bases:
+    """Those in the pools of this member. Containers are given by id."""
+
+    def __init__(self, node: Node, pools: Pools) -> None:
+        self._node = node
+        self._pools = pools
+        self._containers: set[str] = set()
+        """Those that had a base at the last look."""
+        self._changed = trio.Event()
+
+    def last_move(self, pool: str, container: str) -> str:
+        """The move of a container whose base is here, "" for none."""
+        return next((base.move for base in bases.kept(self._pools.driver(pool)) if base.container == container), "")
+
+    @asynccontextmanager
+    async def renewing(self, pool: str, container: str, move: str, last: str) -> AsyncIterator[Place]:
+        """See `bases.renewing`."""
+        async with bases.renewing(Base(self._pools.driver(pool), container, move), last) as place:
+            yield place
+        self._changed.set()
+
+    def reconcilers(self) -> list[Reconciler]:
+        """They have `expire` look at once when a container with a base changes, or the setting."""
+        return [Reconciler(table, tuple, self._notice) for table in (CONTAINERS.name, SETTINGS.name)]
+
+    async def _notice(self, id: str) -> None:
+        if id == _EXPIRY or id in self._containers:
+            self._changed.set()
+
+    async def expire(self, own: Log) -> None:
+        """Removes the bases that are not wanted any more, until cancelled."""
+        await self._node.ready.wait()
+        while True:
+            self._changed = trio.Event()
+            try:
+                await self._remove_unwanted()
+            except (DriverError, OSError) as error:
+                logger.warning("what is kept of a moved container cannot be removed yet", error=str(error))
+            with trio.move_on_after(_LOOK):
+                await self._changed.wait()
+
+    async def _remove_unwanted(self) -> None:
+        found = [base for pool in self._pools.usable() if pool.capabilities.subvolumes for base in bases.kept(pool)]
+        self._containers = {base.container for base in found}
+        for base in found:
+            async with self._pools.held(base.pool.pool):
+                if base.path.exists() and not await self._is_wanted(base):
+                    await base.remove()
+
+    async def _is_wanted(self, base: Base) -> bool:
+        container = self._node.store.view().get(CONTAINERS, base.container)
+        if container is None or container.pool != base.pool.pool:
+            return False
+        if abs(time.time() - base.path.stat().st_mtime) / _HOUR >= self._node.settings.number(_EXPIRY):
+            return False
+        room = await base.pool.resources()
+        return room.used <= room.total * _FULLEST

@@ -1,0 +1,146 @@
+"""Containers that move between pools on btrfs: what is sent, and what the members keep for the next time."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lxdnode.drivers.storage.btrfs import subvolumes
+from tests.harness.daemons import Cluster, unhurried, within
+
+pytestmark = pytest.mark.slow
+LARGE, SMALL = 20 << 20, 1 << 20
+FILES = "/1.0/containers/c1/files?path=/root"
+
+
+class Traveller:
+    """The container c1 on m2, with two snapshots. Each of the three has a large file of its own."""
+
+    def __init__(self, cluster: Cluster, fingerprint: str) -> None:
+        self.cluster, self.lxc = cluster, cluster[1].lxc
+        self.files: dict[str, bytes] = {}
+        self.snapshots: dict[str, dict[str, bytes]] = {}
+        self.lxc("init", fingerprint, "c1", "--storage", "fast", "--target", "m2")
+        for name in ("s0", "s1"):
+            self.write("large", LARGE)
+            self.snapshot(name)
+        self.write("large", LARGE)
+
+    def write(self, name: str, size: int = 100) -> None:
+        self.files[name] = os.urandom(size)
+        self.cluster[1].ask("POST", f"{FILES}/{name}", self.files[name])
+
+    def snapshot(self, name: str) -> None:
+        self.lxc("snapshot", "c1", name)
+        self.snapshots[name] = dict(self.files)
+
+    def move(self, member: int) -> int:
+        """Returns the bytes that have passed the new member's link. All files are there then."""
+        before = self.cluster.switch.passed(member)
+        self.lxc("move", "c1", "--target", f"m{member}")
+        passed = self.cluster.switch.passed(member) - before
+        self.check(member)
+        return passed
+
+    def check(self, member: int, pool: str = "fast", name: str = "c1") -> None:
+        wanted = {f"snapshots/{name}/{one}": files for one, files in self.snapshots.items()}
+        for volume, files in (wanted | {f"containers/{name}": self.files}).items():
+            folder = self.cluster[member].mounted / "storage-pools" / pool / volume / "rootfs/root"
+            is_same = {path.name: path.read_bytes() for path in folder.iterdir()} == files
+            assert is_same, volume
+
+    def kept(self, member: int) -> list[Path]:
+        """What a member has in the pool beside volumes."""
+        return list((self.cluster[member].mounted / "storage-pools/fast/images").glob(".*"))
+
+    def until_nothing_is_kept(self) -> None:
+        within(unhurried(5), "nothing is kept", lambda: not self.kept(2) and not self.kept(3))
+
+
+@pytest.fixture
+def c1(cluster: Cluster, cluster_fingerprint: str) -> Iterator[Traveller]:
+    _make_pool(cluster, "fast")
+    yield Traveller(cluster, cluster_fingerprint)
+    for name in cluster[1].lxc("list", "--format", "csv", "--columns", "n").stdout.decode().split():
+        cluster[1].lxc("delete", "--force", name)
+    for url in set(cluster[1].get("/1.0/storage-pools")) - {"/1.0/storage-pools/default"}:
+        cluster[1].delete(url)
+
+
+def _make_pool(cluster: Cluster, name: str) -> None:
+    for member in cluster.members:
+        cluster[1].lxc("storage", "create", name, "btrfs", "size=512MiB", "--target", member.name)
+    cluster[1].lxc("storage", "create", name, "btrfs")
+
+
+def test_after_the_first_move_only_the_change_travels(c1: Traveller) -> None:
+    assert c1.move(3) > 3 * LARGE
+    c1.write("one")
+    c1.snapshot("s2")
+    c1.write("two")
+    assert c1.move(2) < SMALL
+    c1.lxc("delete", "c1/s0")
+    c1.lxc("rename", "c1/s1", "c1/s0")
+    c1.snapshots["s0"] = c1.snapshots.pop("s1")
+    c1.cluster[3].end()
+    c1.cluster[3].start().wait_ready()
+    assert c1.move(3) < SMALL
+    assert len(c1.kept(2)) == len(c1.kept(3)) == 1
+    c1.lxc("delete", "c1")
+    c1.until_nothing_is_kept()
+
+
+def test_what_was_restored_or_has_been_elsewhere_comes_back_whole(c1: Traveller) -> None:
+    c1.write("one")
+    c1.move(3)
+    c1.lxc("restore", "c1", "s0")
+    c1.files = dict(c1.snapshots["s0"])
+    c1.write("two")
+    assert c1.move(2) < LARGE + SMALL
+    c1.move(1)
+    c1.write("three")
+    c1.move(3)
+
+
+def test_a_damaged_base_costs_only_time(c1: Traveller) -> None:
+    c1.move(3)
+    [base] = c1.kept(2)
+    subvolumes.delete(base / "new/1")
+    assert c1.move(2) > 3 * LARGE
+    assert c1.move(3) < SMALL
+
+
+def test_a_move_frees_the_room_of_a_pool_that_is_half_full(c1: Traveller) -> None:
+    c1.write("more", 200 << 20)
+    c1.move(3)
+    c1.until_nothing_is_kept()
+
+
+def test_what_is_kept_expires(c1: Traveller) -> None:
+    c1.move(3)
+    os.utime(c1.kept(2)[0], (0, 0))
+    c1.lxc("config", "set", "cluster.move_cache_expiry", "48")
+    within(unhurried(5), "the old one has gone", lambda: not c1.kept(2))
+    assert c1.kept(3)
+    c1.lxc("config", "set", "cluster.move_cache_expiry", "0")
+    c1.until_nothing_is_kept()
+    c1.lxc("config", "unset", "cluster.move_cache_expiry")
+
+
+def test_snapshots_go_on_sharing_their_data_in_another_pool(c1: Traveller) -> None:
+    def used() -> int:
+        return int(c1.cluster[1].get("/1.0/storage-pools/other/resources?target=m2")["space"]["used"])
+
+    _make_pool(c1.cluster, "other")
+    for name in ("s2", "s3", "s4"):
+        c1.snapshot(name)
+    c1.lxc("start", "c1")
+    c1.lxc("copy", "c1", "c2", "--storage", "other", "--target", "m2")
+    c1.check(2, "other", "c2")
+    assert 3 * LARGE < used() < 4 * LARGE
+    c1.lxc("stop", "--force", "c1")
+    c1.lxc("move", "c1", "--storage", "other")
+    c1.check(2, "other")
+    assert 6 * LARGE < used() < 8 * LARGE
+    c1.lxc("start", "c1", "c2")
