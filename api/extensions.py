@@ -141,6 +141,12 @@ BEYOND = (
     Extension("instance_pool_move", "proven"),
     Extension("images_push_relay", "proven"),
     Extension("proxy_nat", "proven"),
+    # `lxc storage volume snapshot`, `restore`, `info`, and `copy` with --volume-only or --refresh.
+    Extension("storage_api_volume_snapshots", "proven"),
+    Extension("storage_api_remote_volume_snapshots", "proven"),
+    Extension("custom_volume_snapshot_expiry", "proven"),
+    Extension("storage_volume_state", "proven"),
+    Extension("custom_volume_refresh", "proven"),
 )
 EXTENSIONS = (*LEVEL, *BEYOND)
 ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]

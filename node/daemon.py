@@ -273,6 +273,7 @@ def _followers(parts: Parts) -> tuple[Follower, ...]:
         loop.run,
         parts.updates.keep,
         parts.storage.tend,
+        parts.storage.volumes.snapshots.expire,
         parts.storage.streams.bases.expire,
         parts.networks.tend,
         parts.networks.follow_hosts,

@@ -69,7 +69,12 @@ class Notes:
         for name in self.names(kind):
             yield name, msgspec.msgpack.decode((self._directory / kind / name).read_bytes(), type=type)
 
-    def delete(self, kind: str, name: str) -> None:
-        """Removes a note; one that is not there is fine. Not synced: a note that is back after a power cut is looked
-        at again, like any other."""
-        (self._directory / kind / name).unlink(missing_ok=True)
+    def delete(self, kind: str, name: str, *, durably: bool = False) -> None:
+        """Removes a note; one that is not there is fine. It may be back after a power cut, and is looked at again then,
+        unless it is removed `durably`: that is for work that would destroy newer data if it were repeated."""
+        try:
+            (self._directory / kind / name).unlink()
+        except FileNotFoundError:
+            return
+        if durably:
+            sync_folder(self._directory / kind)

@@ -27,6 +27,7 @@ from lxdnode.api.routes import (
     snapshots,
     storage,
     unknown,
+    volume_snapshots,
     volumes,
 )
 
@@ -45,6 +46,7 @@ MODULES = (
     aliases,
     networks,
     storage,
+    volume_snapshots,
     volumes,
     cluster,
     internal,

@@ -25,7 +25,7 @@ from lxdnode.node.members.rules import find_member
 from lxdnode.node.migration.dial import dialled
 from lxdnode.node.migration.session import LIVE_NAMES, NAMES, PROCESSES, Named, Report
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.storage.records import Volume
+from lxdnode.node.storage import volume_copies
 from lxdnode.node.store.documents import Draft
 from lxdnode.node.wire import keypair
 from lxdnode.node.wire.sockets import Sockets
@@ -66,12 +66,14 @@ async def send_container(
     return await _send(call, description, resources, work, target, LIVE_NAMES if live else NAMES)
 
 
-async def send_volume(call: Call, pool: str, id: str, name: str, target: Target | None) -> Response:
+async def send_volume(
+    call: Call, pool: str, name: str, source: volume_copies.Source, target: Target | None
+) -> Response:
     """202 with the operation that sends a custom volume of this member."""
-    send = call.parts.storage.volumes.send
+    send = call.parts.storage.migrations.send
 
     async def work(_operation: Operation, sockets: Named, report: Report) -> None:
-        await send(pool, id, sockets, report)
+        await send(source, sockets, report)
 
     resources = {"storage_volumes": [f"/1.0/storage_volumes/{pool}/volumes/custom/{name}"]}
     return await _send(call, "Migrating storage volume", resources, work, target)
@@ -175,12 +177,12 @@ async def _from_member(call: Call, source: Source, name: str) -> Source:
     )
 
 
-def receive_volume(call: Call, pool: str, source: Origin, fresh: Volume) -> Response:
+def receive_volume(call: Call, source: Origin, target: volume_copies.Target) -> Response:
     """202 with the operation that makes a custom volume of what another server sends."""
-    receive, author = call.parts.storage.volumes.receive, call.caller.author
+    receive = call.parts.storage.migrations.receive
 
     async def work(_operation: Operation, sockets: Named, report: Report) -> None:
-        await receive(pool, fresh, sockets, report, author)
+        await receive(target, sockets, report)
 
     description = "Creating storage volume" if source.mode == "push" else "Copying storage volume"
     return _receive(call, description, None, work, source)

@@ -15,6 +15,7 @@ from lxdnode.node.containers import rules
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import Invalid
 from lxdnode.node.operations.operations import Operation
+from lxdnode.node.storage.snapshot_rules import check_name
 
 _PATH = "/1.0/containers/<name>/snapshots"
 
@@ -36,7 +37,7 @@ async def create_snapshot(call: Call) -> Response:
     here = await find_here(call)
     body = await call.json(SnapshotsPost)
     if body.name:
-        snapshot_rules.check_name(body.name)
+        check_name(body.name)
     parts, author = call.parts, call.caller.author
 
     async def create(operation: Operation) -> None:
@@ -66,7 +67,7 @@ async def rename_snapshot(call: Call) -> Response:
     if body.migration:
         _check_migration(here.name, body)
         return await send_container(call, here, body.target, snapshot=old)
-    snapshot_rules.check_name(body.name)
+    check_name(body.name)
     snapshot_rules.check_free(view, f"{here.name}/{body.name}")
     rename, author = call.parts.containers.snapshots.rename, call.caller.author
     return begin(call, "Renaming snapshot", here.name, lambda _op: rename(here.id, old, body.name, author))

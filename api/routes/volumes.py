@@ -2,7 +2,6 @@
 
 from urllib.parse import quote
 
-import msgspec
 from quart.wrappers import Response
 
 from lxdnode.api.forward import forward
@@ -10,13 +9,14 @@ from lxdnode.api.request import Call
 from lxdnode.api.responses import created, empty, etag_of, operation, sync
 from lxdnode.api.route import route
 from lxdnode.api.routes.migrations import receive_volume, send_volume
-from lxdnode.api.types.storage import Volume, VolumePost, VolumePut, VolumesPost
+from lxdnode.api.types.storage import Volume, VolumePost, VolumePut, VolumeSource, VolumesPost, VolumeState, VolumeUsage
 from lxdnode.node.errors import Invalid, NodeError, NotFound, NotImplementedHere
 from lxdnode.node.members.rules import name_of
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.storage import volume_rules
-from lxdnode.node.storage.records import POOLS, Pool
+from lxdnode.node.storage import snapshot_rules, volume_rules
+from lxdnode.node.storage.records import POOLS, Pool, on_host
 from lxdnode.node.storage.records import Volume as Record
+from lxdnode.node.storage.volume_copies import Target
 from lxdnode.node.store.documents import View
 
 
@@ -50,25 +50,28 @@ async def create_volume(call: Call) -> Response:
         return forward(call, member)
     volume_rules.check_new(call.arguments.get("type", body.type), body.name)
     fresh = Record(name=body.name, member=call.node.member, description=body.description, config=body.config)
+    if body.content_type not in ("", "filesystem"):
+        raise Invalid(f'Volumes of content type "{body.content_type}" are for virtual machines: there are none here')
     if body.source.type not in ("", "copy", "migration"):
         raise Invalid(f"unknown source type {body.source.type}")
-    if body.source.type == "migration":
-        if body.source.mode not in ("pull", "push"):
-            raise NotImplementedHere(f"Mode '{body.source.mode}' not implemented")
-        return receive_volume(call, pool, body.source, fresh)
-    if not body.source.name:
+    if body.source.type != "migration" and not body.source.name:
         await call.parts.storage.volumes.create(pool, fresh, call.caller.author)
         return empty()
-    return operation(_copy(call, pool, fresh, body.source.pool or pool, body.source.name))
+    refresh = call.parts.containers.runner.volume_owners.check_idle if body.source.refresh else None
+    target = Target(pool, fresh, call.caller.author, refresh, body.source.volume_only or "/" in body.source.name)
+    if body.source.type != "migration":
+        return operation(_copy(call, body.source, target))
+    if body.source.mode not in ("pull", "push"):
+        raise NotImplementedHere(f"Mode '{body.source.mode}' not implemented")
+    return receive_volume(call, body.source, target)
 
 
-def _copy(call: Call, pool: str, fresh: Record, source_pool: str, source: str) -> Operation:
-    volumes, author = call.parts.storage.volumes, call.caller.author
-    config = volumes.copied_config(pool, source_pool, source, fresh.config)
-    copied = msgspec.structs.replace(fresh, config=config)
+def _copy(call: Call, asked: VolumeSource, target: Target) -> Operation:
+    copies, author = call.parts.storage.copies, call.caller.author
+    source = copies.source(asked.pool or target.pool, asked.name, asked.volume_only)
 
     async def run(_operation: Operation) -> None:
-        await volumes.copy(pool, copied, source_pool, source, author)
+        await copies.copy(source, target)
 
     return call.node.operations.create(kind="task", description="Copying storage volume", run=run, author=author)
 
@@ -77,13 +80,30 @@ def _copy(call: Call, pool: str, fresh: Record, source_pool: str, source: str) -
 async def show_volume(call: Call) -> Response:
     """One volume, with its ETag, of the member that `target` names, or of the only one that has it."""
     view = await call.view()
-    found = _find(call, view)
-    return sync(found, etag=_etag(found))
+    found = find(call, view)
+    return sync(_render(view, call.arguments["pool"], found), etag=_etag(found))
+
+
+@route(
+    "GET",
+    "/1.0/storage-pools/<pool>/volumes/<type>/<name>/state",
+    extension="storage_volume_state",
+    target=True,
+    answer=VolumeState,
+)
+async def show_volume_state(call: Call) -> Response:
+    """What a volume takes of its pool."""
+    found = find(call, await call.view())
+    if found.member != call.node.member:
+        return forward(call, found.member)
+    used = await call.parts.storage.driver(call.arguments["pool"]).usage(on_host(found))
+    return sync(VolumeState(None if used is None else VolumeUsage(used)))
 
 
 @route("PUT", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, body=VolumePut)
 async def replace_volume(call: Call) -> Response:
-    """Replaces description and config; an absent one becomes empty."""
+    """Replaces description and config; an absent one becomes empty. With `restore` the volume gets the files of that
+    snapshot first, and keeps both when no config is given."""
     return await _change(call, merges=False)
 
 
@@ -109,26 +129,28 @@ async def rename_volume(call: Call) -> Response:
         raise Invalid(f"Renaming storage volumes of type {call.arguments['type']} is not allowed")
     pool = call.arguments["pool"]
     view = await call.view()
-    member, id = _locate(call, view)
+    member, id = locate(call, view, or_snapshot=body.migration)
     if member != call.node.member:
         return forward(call, member)
     if body.migration:
         if not body.name:
             raise Invalid("No name provided")
-        return await send_volume(call, pool, id, call.arguments["name"], body.target)
+        name = find(call, view).name
+        source = call.parts.storage.copies.source(pool, name, body.volume_only)
+        return await send_volume(call, pool, name, source, body.target)
     if body.pool and body.pool != pool:
         view.named(POOLS, body.pool)
         volume_rules.check_new("custom", body.name)
-        return operation(_move(call, pool, id, body))
+        return operation(_move(call, id, body))
     await call.parts.storage.volumes.rename(pool, id, body.name, call.caller.author)
-    return created(_url(pool, "custom", body.name))
+    return created(url(pool, "custom", body.name))
 
 
-def _move(call: Call, pool: str, id: str, body: VolumePost) -> Operation:
-    volumes, author = call.parts.storage.volumes, call.caller.author
+def _move(call: Call, id: str, body: VolumePost) -> Operation:
+    copies, author = call.parts.storage.copies, call.caller.author
 
     async def run(_operation: Operation) -> None:
-        await volumes.move(pool, id, body.pool, body.name, author)
+        await copies.move(id, body.pool, body.name, author)
 
     return call.node.operations.create(kind="task", description="Moving storage volume", run=run, author=author)
 
@@ -140,7 +162,7 @@ async def delete_volume(call: Call) -> Response:
     if kind == "container":
         raise Invalid(f'storage volumes of type "{kind}" cannot be deleted with the storage api')
     view = await call.view()
-    member, id = _locate(call, view)
+    member, id = locate(call, view)
     if member != call.node.member:
         return forward(call, member)
     await call.parts.storage.volumes.delete(call.arguments["pool"], id, call.caller.author)
@@ -149,19 +171,24 @@ async def delete_volume(call: Call) -> Response:
 
 async def _change(call: Call, *, merges: bool) -> Response:
     view = await call.view()
-    found = _find(call, view)
-    if found.type != "container":
-        member, id = _locate(call, view)
+    found = find(call, view)
+    if found.kind != "container":
+        member, id = locate(call, view)
         if member != call.node.member:
             return forward(call, member)
     call.match(_etag(found))
     body = await call.json(VolumePut)
+    if body.restore:
+        found = await _restore(call, view, body.restore)
+        if not body.config:
+            return empty()
+        body.config = snapshot_rules.with_maps(body.config, found.config)
     description, config = body.description, body.config or {}
     if merges:
         description = found.description if description is None else description
         config = found.config | config
     pool, name = call.arguments["pool"], found.name
-    if found.type == "container":
+    if found.kind == "container":
         await call.transact(
             lambda draft: volume_rules.replace_root(draft, draft.named(POOLS, pool)[1], name, description or "", config)
         )
@@ -170,11 +197,21 @@ async def _change(call: Call, *, merges: bool) -> Response:
     return empty()
 
 
-def _locate(call: Call, view: View) -> tuple[int, str]:
-    """(member, id) of the custom volume or unpacked image in the path. NotFound; NodeError when several members have
-    the name."""
+async def _restore(call: Call, view: View, snapshot: str) -> Record:
+    """Returns the volume as it is afterwards."""
+    if call.arguments["type"] != "custom":
+        raise Invalid('Only custom volumes are restored here: use "lxc restore" for a container')
+    id, check_idle = locate(call, view)[1], call.parts.containers.runner.volume_owners.check_idle
+    await call.parts.storage.volumes.snapshots.restore(id, snapshot, check_idle, call.caller.author)
+    return volume_rules.locate(call.node.store.view(), id)[1]
+
+
+def locate(call: Call, view: View, *, or_snapshot: bool = False) -> tuple[int, str]:
+    """(member, id) of the custom volume or unpacked image in the path; `or_snapshot`: which may name a snapshot of it.
+    NotFound; NodeError when several members have the name."""
     pool_id, _pool = view.named(POOLS, call.arguments["pool"])
     kind, name = volume_rules.check_type(call.arguments["type"]), call.arguments["name"]
+    name = name.partition("/")[0] if or_snapshot else name
     if kind == "container":
         raise NotFound
     holders = volume_rules.holders(view, pool_id, name, kind)
@@ -187,24 +224,25 @@ def _locate(call: Call, view: View) -> tuple[int, str]:
     return next(iter(holders.items()))
 
 
-def _find(call: Call, view: View) -> Volume:
-    """The volume in the path as clients see it."""
+def find(call: Call, view: View) -> Record:
+    """The volume in the path, which may be a snapshot. NotFound."""
     kind, name = volume_rules.check_type(call.arguments["type"]), call.arguments["name"]
     pool_id, pool = view.named(POOLS, call.arguments["pool"])
     if kind != "container":
-        return _render(view, pool.name, volume_rules.get(view, pool_id, _locate(call, view)[1]))
-    for volume in _all(view, pool_id, pool):
-        if (volume.type, volume.name) == (kind, name):
+        found = snapshot_rules.listed(view, pool_id, locate(call, view, or_snapshot=True)[1])
+    else:
+        found = volume_rules.root_volumes(view, pool.name)
+    for volume in found:
+        if volume.name == name:
             return volume
     raise NotFound(f"Volume '{name}' not found")
 
 
 def _all(view: View, pool_id: str, pool: Pool) -> list[Volume]:
-    """Containers with their snapshots first, then custom ones, then images, each by name and member."""
-    found = [
-        *volume_rules.root_volumes(view, pool.name),
-        *(one for _id, one in volume_rules.all_volumes(view, pool_id)),
-    ]
+    """Containers first, then custom ones, then images, each by name and member, with their snapshots."""
+    found = list(volume_rules.root_volumes(view, pool.name))
+    for id, _volume in volume_rules.all_volumes(view, pool_id):
+        found += snapshot_rules.listed(view, pool_id, id)
     shown = [_render(view, pool.name, volume) for volume in found]
     return sorted(shown, key=lambda volume: (volume.type, volume.name, volume.location))
 
@@ -217,12 +255,13 @@ def _render(view: View, pool: str, volume: Record) -> Volume:
 def _list(call: Call, found: list[Volume]) -> Response:
     if call.recursion:
         return sync(found)
-    return sync([_url(call.arguments["pool"], volume.type, volume.name) for volume in found])
+    return sync([url(call.arguments["pool"], volume.type, volume.name) for volume in found])
 
 
-def _etag(volume: Volume) -> str:
-    return etag_of([volume.name, volume.type, volume.config])
+def _etag(volume: Record) -> str:
+    return etag_of([volume.name, volume.kind, volume.config])
 
 
-def _url(pool: str, kind: str, name: str) -> str:
-    return f"/1.0/storage-pools/{quote(pool, safe='')}/volumes/{kind}/{quote(name)}"
+def url(pool: str, kind: str, name: str) -> str:
+    """That of a volume, or of a snapshot (`NAME/SNAP`)."""
+    return f"/1.0/storage-pools/{quote(pool, safe='')}/volumes/{kind}/{quote(name).replace('/', '/snapshots/')}"

@@ -1,5 +1,7 @@
 """Bodies of /1.0/storage-pools (spec/rest.md 9)."""
 
+from datetime import datetime
+
 import msgspec
 
 from lxdnode.api.types.containers import Target
@@ -64,6 +66,8 @@ class VolumeSource(msgspec.Struct):
     operation: str = ""
     certificate: str = ""
     secrets: dict[str, str] = {}
+    volume_only: bool = False
+    refresh: bool = False
 
 
 class VolumesPost(msgspec.Struct):
@@ -73,6 +77,7 @@ class VolumesPost(msgspec.Struct):
     type: str = ""
     description: str = ""
     config: dict[str, str] = {}
+    content_type: str = ""
     source: VolumeSource = msgspec.field(default_factory=VolumeSource)
 
 
@@ -82,6 +87,7 @@ class VolumePost(msgspec.Struct):
     name: str = ""
     pool: str = ""
     migration: bool = False
+    volume_only: bool = False
     target: Target | None = None
 
 
@@ -90,6 +96,7 @@ class VolumePut(msgspec.Struct):
 
     description: str | None = None
     config: dict[str, str] | None = None
+    restore: str = ""
 
 
 class Volume(msgspec.Struct):
@@ -101,3 +108,40 @@ class Volume(msgspec.Struct):
     type: str
     used_by: list[str]
     location: str
+
+
+class VolumeUsage(msgspec.Struct):
+    """Bytes."""
+
+    used: int
+
+
+class VolumeState(msgspec.Struct):
+    """`usage` is None where the driver cannot tell."""
+
+    usage: VolumeUsage | None
+
+
+class VolumeSnapshotsPost(msgspec.Struct):
+    """A new snapshot of a volume, or a new name. Without `expires_at` the volume's `snapshots.expiry` counts."""
+
+    name: str = ""
+    expires_at: datetime | None = None
+
+
+class VolumeSnapshotPut(msgspec.Struct):
+    """PUT replaces both; PATCH keeps what is absent (None)."""
+
+    description: str | None = None
+    expires_at: datetime | None = None
+
+
+class VolumeSnapshot(msgspec.Struct):
+    """A snapshot of a volume. In lists its `name` is VOLUME/SNAP."""
+
+    description: str
+    expires_at: datetime
+    name: str
+    config: dict[str, str]
+    created_at: datetime
+    content_type: str = "filesystem"

@@ -25,12 +25,18 @@ POOLS = "storage-pools"
 
 
 class Kind(StrEnum):
-    """The kinds of volumes. A snapshot's name is CONTAINER/SNAPSHOT; the API shows it as a container volume."""
+    """The kinds of volumes. A snapshot's name is CONTAINER/SNAPSHOT; the API shows it as a container volume. The
+    name of a snapshot of a custom volume is the id of its document."""
 
     CONTAINER = "container"
     SNAPSHOT = "snapshot"
     IMAGE = "image"
     CUSTOM = "custom"
+    CUSTOM_SNAPSHOT = "custom-snapshot"
+
+    @property
+    def is_snapshot(self) -> bool:
+        return self in (Kind.SNAPSHOT, Kind.CUSTOM_SNAPSHOT)
 
 
 DIRECTORIES = {
@@ -38,6 +44,7 @@ DIRECTORIES = {
     Kind.SNAPSHOT: ("snapshots", 0o700),
     Kind.IMAGE: ("images", 0o700),
     Kind.CUSTOM: ("custom", 0o711),
+    Kind.CUSTOM_SNAPSHOT: ("custom-snapshots", 0o700),
 }
 """Kind -> (directory below the pool, its mode)."""
 

@@ -2,12 +2,15 @@
 
 Owns LXD's words for a key that does not exist, does not fit its driver, or cannot be changed; refuses to act."""
 
+import re
 from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime, timedelta
 
 from lxdnode.drivers.config import InvalidKey, Key, Table, boolean, is_false, one_of, size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.idmap import decode
 
+_SECONDS = {"S": 1, "M": 60, "H": 3600, "d": 86400, "w": 7 * 86400}
 _FILESYSTEM = one_of("btrfs", "ext4", "xfs")
 LAST_MAP, NEXT_MAP = "volatile.idmap.last", "volatile.idmap.next"
 MAPS = (LAST_MAP, NEXT_MAP)
@@ -20,6 +23,26 @@ def id_map(value: str) -> None:
         decode(value)
     except DriverError as error:
         raise ValueError(str(error)) from None
+
+
+def expiry(value: str, start: datetime) -> datetime:
+    """The end of a time such as `1d 12H`; `start` for "". ValueError."""
+    words = value.split()
+    if not all(re.fullmatch(r"[0-9]{1,9}[SMHdwmy]", word) for word in words) or len({w[-1] for w in words}) < len(
+        words
+    ):
+        raise ValueError("Invalid expiry expression: give numbers with the units S, M, H, d, w, m or y, such as 1d 12H")
+    counts = {word[-1]: int(word[:-1]) for word in words}
+    year, month = divmod((start.year + counts.pop("y", 0)) * 12 + start.month - 1 + counts.pop("m", 0), 12)
+    try:
+        rest = timedelta(days=start.day - 1, seconds=sum(count * _SECONDS[unit] for unit, count in counts.items()))
+        return start.replace(year=year, month=month + 1, day=1) + rest
+    except (OverflowError, ValueError):
+        return datetime.max.replace(tzinfo=UTC)
+
+
+def _expiry(value: str) -> None:
+    expiry(value, datetime.now(UTC))
 
 
 def _mount_options(value: str) -> None:
@@ -74,6 +97,7 @@ VOLUME = Table(
         Key("size", size, live=True, doc="Size; bytes with a unit."),
         Key("block.filesystem", _FILESYSTEM, extension="storage_block_filesystem_btrfs", doc="File system."),
         Key("block.mount_options", live=True, doc="Mount options, at the next mount."),
+        Key("snapshots.expiry", _expiry, live=True, extension="custom_volume_snapshot_expiry", doc="Such as 1d 12H."),
         Key("zfs.remove_snapshots", boolean, live=True, doc="A restore may remove newer snapshots."),
         Key("zfs.use_refquota", boolean, live=True, doc="The quota leaves snapshots out."),
         Key(LAST_MAP, id_map, doc="The map that the files are shifted by on the disk, as JSON."),
@@ -154,7 +178,7 @@ def fixed_pool_keys(driver: str, changed: Iterable[str]) -> list[str]:
 
 def fixed_volume_keys(driver: str, changed: Iterable[str]) -> list[str]:
     """Those of the changed keys that a volume in a pool of this driver keeps for its life, sorted."""
-    return _fixed(changed, _VOLUME_CHANGES[driver])
+    return _fixed(changed, (*_VOLUME_CHANGES[driver], "snapshots.expiry"))
 
 
 def _fixed(changed: Iterable[str], changeable: tuple[str, ...]) -> list[str]:

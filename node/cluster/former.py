@@ -24,7 +24,7 @@ from lxdnode.node.containers.records import CONTAINERS, expand
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import NotFound
 from lxdnode.node.storage import volume_rules
-from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
 from lxdnode.node.storage.records import Volume as Custom
 from lxdnode.node.store.documents import View
 from lxdnode.raft import recovery
@@ -36,11 +36,13 @@ _GUESSED = "guessed by its files, with the profile default: look at it before it
 
 @dataclass(frozen=True)
 class Former:
-    """What a volume was, and how that is known. `id`: that of the container."""
+    """What a volume was, and how that is known. `id`: that of the container. `volume`: the name of the custom volume
+    of a snapshot."""
 
-    was: Saved | Custom
+    was: Saved | Custom | VolumeSnapshot
     source: str
     id: str = ""
+    volume: str = ""
 
 
 @dataclass(frozen=True)
@@ -59,6 +61,8 @@ class Store:
                 held = volume_rules.holders(self.view, pool_id, volume.name)
                 id = next(id for member, id in held.items() if self._has(pool, member))
                 return Former(volume_rules.get(self.view, pool_id, id), f"as in {self.name}")
+            if volume.kind is Kind.CUSTOM_SNAPSHOT:
+                return self._find_snapshot(pool, volume.name)
             return self._find_container(pool, *volume.name.split("/"))
         except (NotFound, StopIteration):
             return None
@@ -66,6 +70,13 @@ class Store:
     def _has(self, pool: str, member: int) -> bool:
         """Whether this server sees what a member had in a pool."""
         return member == self.member or find_driver(self.view.named(POOLS, pool)[1].driver).is_shared
+
+    def _find_snapshot(self, pool: str, id: str) -> Former | None:
+        for owner, volume in volume_rules.all_volumes(self.view, self.view.named(POOLS, pool)[0]):
+            snapshot = self.view.get(VOLUME_SNAPSHOTS, id, owner)
+            if snapshot is not None and snapshot.phase == "created":
+                return Former(snapshot, f"{volume.name}/{snapshot.name}, as in {self.name}", volume=volume.name)
+        return None
 
     def _find_container(self, pool: str, name: str, snapshot: str = "") -> Former | None:
         id, record = self.view.named(CONTAINERS, name)
@@ -94,6 +105,8 @@ def recall(pool: str, volume: Volume, path: Path, known: Iterable[Store], host: 
     none of a container. Blocks."""
     if found := next(filter(None, (store.find(pool, volume) for store in known)), None):
         return found
+    if volume.kind is Kind.CUSTOM_SNAPSHOT:
+        raise DriverError("no store of before says of which volume it is a snapshot: save what you need, and forget it")
     if volume.kind is Kind.CUSTOM:
         shifted = _map_on_disk(path, host)
         config = dict.fromkeys(MAPS, shifted) if idmap.decode(shifted) else {}

@@ -25,8 +25,9 @@ from lxdnode.node.members.rules import name_of
 from lxdnode.node.node import Node
 from lxdnode.node.profiles.records import KIND as PROFILE
 from lxdnode.node.storage import volume_rules
-from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
 from lxdnode.node.storage.records import Volume as Custom
+from lxdnode.node.storage.snapshot_rules import check_free
 from lxdnode.node.store.documents import Draft
 
 
@@ -143,6 +144,8 @@ class Unknown:
             id = volume_rules.reserve(draft, pool_id, pool, fresh)
             volume_rules.confirm(draft, pool_id, id)
             return id
+        if isinstance(was.was, VolumeSnapshot):
+            return self._write_snapshot(draft, found, was.volume, was.was)
         saved = _fitting(draft, was.was, found.pool)
         if found.volume.kind is Kind.SNAPSHOT:
             id = self._owner(draft, found)
@@ -152,6 +155,14 @@ class Unknown:
         id = was.id if was.id and draft.get(CONTAINERS, was.id) is None else str(uuid.uuid4())
         rules.reserve(draft, id, tarballs.wanted(saved.name, saved, ""), self._containers.host, "")
         rules.confirm(draft, id)
+        return id
+
+    def _write_snapshot(self, draft: Draft, found: _Found, volume: str, snapshot: VolumeSnapshot) -> str:
+        id = volume_rules.find(draft, {"pool": found.pool, "source": volume}, self._node.member)
+        if id is None:
+            raise NodeError(f"there is no volume {volume} on this pool")
+        check_free(draft, id, snapshot.name)
+        draft.put(VOLUME_SNAPSHOTS, found.volume.name, snapshot, id)
         return id
 
     def _owner(self, draft: Draft, found: _Found) -> str:

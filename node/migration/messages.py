@@ -19,6 +19,8 @@ BTRFS = 1
 """Volumes are streams of `btrfs send`: both sides have such pools."""
 LISTED = frozenset({"migration_header", "header_subvolumes"})
 """What a source may do with those streams: say first which they are, and send the subvolumes in a volume as others."""
+EXACT = frozenset({"links", "acls", "checksum"})
+"""What only lxd-node takes of rsync: hard links, ACLs, and files that are compared by their content."""
 LIVE = 0
 """A running container comes with its processes, whose state goes over a socket of its own (CRIUType CRIU_RSYNC)."""
 STATELESS = 2
@@ -29,18 +31,21 @@ LARGEST, MOST_SNAPSHOTS = 512 << 10, 5000
 
 _FIELDS = {
     "MigrationHeader": "1 fs int32!, 2 criu int32, 3 idmap IDMapType*, 4 snapshotNames string*, 5 snapshots Snapshot*, "
-    "7 predump bool, 8 rsyncFeatures RsyncFeatures, 12 btrfsFeatures BtrfsFeatures",
-    "RsyncFeatures": "1 xattrs bool, 2 delete bool, 3 compress bool",
+    "7 predump bool, 8 rsyncFeatures RsyncFeatures, 9 refresh bool, 12 btrfsFeatures BtrfsFeatures",
+    "RsyncFeatures": "1 xattrs bool, 2 delete bool, 3 compress bool, 1001 links bool, 1002 acls bool, "
+    "1003 checksum bool",
     "BtrfsFeatures": "1 migration_header bool, 2 header_subvolumes bool",
     "IDMapType": "1 isuid bool!, 2 isgid bool!, 3 hostid int32!, 4 nsid int32!, 5 maprange int32!",
     "Config": "1 key string!, 2 value string!",
     "Device": "1 name string!, 2 config Config*",
     "Snapshot": "1 name string!, 2 localConfig Config*, 3 profiles string*, 4 ephemeral bool!, 5 localDevices Device*, "
-    "6 architecture int32!, 7 stateful bool!, 8 creation_date int64, 9 last_used_date int64",
+    "6 architecture int32!, 7 stateful bool!, 8 creation_date int64, 9 last_used_date int64, 10 expiry_date int64, "
+    "1001 description string",
     "MigrationControl": "1 success bool!, 2 message string",
 }
 """Each field: number, name, type; `!` is required, `*` repeated. Enums have the form of int32 on the wire. The features
-came after the level (seen on LXD 5.0.2's wire); one that is told of none of rsync takes them all as wanted."""
+came after the level (seen on LXD 5.0.2's wire); one that is told of none of rsync takes them all as wanted. Numbers
+above 1000 are ours, and LXD passes over them."""
 
 
 @dataclass(frozen=True)
@@ -56,12 +61,15 @@ class Snapshot:
     created_at: int = 0
     last_used_at: int = 0
     stateful: bool = False
+    expires_at: int = 0
+    description: str = ""
 
 
 @dataclass(frozen=True)
 class Header:
     """What each side says first. `criu` is None for a container that is stopped. `idmap`: the ids on the source's
-    disk. `features`: what rsync does beyond the level: `xattrs`, `delete`, `compress`; `streams`: see `LISTED`."""
+    disk. `features`: what rsync does beyond the level: `xattrs`, `delete`, `compress`; `streams`: see `LISTED`.
+    `refresh`: the sink has the volume, and wants only the `snapshots` that it names."""
 
     fs: int = RSYNC
     criu: int | None = None
@@ -69,6 +77,7 @@ class Header:
     snapshots: tuple[Snapshot, ...] = ()
     features: frozenset[str] = frozenset()
     streams: frozenset[str] = frozenset()
+    refresh: bool = False
 
 
 class Subvolume(msgspec.Struct, frozen=True):
@@ -96,6 +105,8 @@ def encode_header(header: Header) -> bytes:
     message = _new("MigrationHeader", fs=header.fs, predump=False)
     if header.criu is not None:
         message.criu = header.criu
+    if header.refresh:
+        message.refresh = True
     message.rsyncFeatures.SetInParent()  # Also when there are none: that says so.
     for feature in header.features:
         setattr(message.rsyncFeatures, feature, True)
@@ -114,7 +125,9 @@ def encode_header(header: Header) -> bytes:
 def _add(message: Any, snapshot: Snapshot) -> None:
     message.name, message.ephemeral, message.architecture = snapshot.name, snapshot.ephemeral, snapshot.architecture
     message.creation_date, message.last_used_date = snapshot.created_at, snapshot.last_used_at
-    message.stateful = snapshot.stateful
+    message.stateful, message.description = snapshot.stateful, snapshot.description
+    if snapshot.expires_at:
+        message.expiry_date = snapshot.expires_at
     message.profiles.extend(snapshot.profiles)
     for key, value in snapshot.config.items():
         message.localConfig.add(key=key, value=value)
@@ -138,6 +151,7 @@ def decode_header(data: bytes) -> Header:
         snapshots=_snapshots(message),
         features=_features(message.rsyncFeatures),
         streams=_features(message.btrfsFeatures),
+        refresh=message.refresh,
     )
 
 
@@ -165,6 +179,8 @@ def _snapshot(message: Any) -> Snapshot:
         created_at=message.creation_date,
         stateful=message.stateful,
         last_used_at=message.last_used_date,
+        expires_at=message.expiry_date,
+        description=message.description,
     )
 
 

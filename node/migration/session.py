@@ -4,20 +4,19 @@
 Owns the order and what each side hears when the other gives up; refuses to know containers."""
 
 import math
-import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
-from lxdnode.drivers.config import show_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import rsync, tree
 from lxdnode.node.errors import NodeError
+from lxdnode.node.migration.files import BROKEN_OFF, Files
 from lxdnode.node.migration.messages import (
     BTRFS,
     LARGEST,
@@ -34,17 +33,15 @@ from lxdnode.node.migration.messages import (
     encode_header,
     encode_verdict,
 )
-from lxdnode.node.wire.sockets import CONTROL, END, Socket
+from lxdnode.node.wire.sockets import CONTROL, Socket
 from lxdnode.node.wire.waiting import ungrouped
 
-T = TypeVar("T")
 FILES = "fs"
 PROCESSES = "criu"
 NAMES = (CONTROL, FILES)
 LIVE_NAMES = (*NAMES, PROCESSES)
 _OFFERED = frozenset({"xattrs", "delete"})
 """Compression is left to networks that need it: it costs more than a fast one saves."""
-_BETWEEN_REPORTS = 1.0
 _ANSWER_LIMIT = 30.0
 """Seconds in which a sink that is connected must say what it takes: the source is held for it."""
 _SILENCE = 120.0
@@ -53,7 +50,6 @@ _START_LIMIT = 300.0
 """Seconds for which they stand still until they run at the sink, which has all of them."""
 _END_LIMIT = 30.0
 """Seconds in which the processes of a container that has left end at the source."""
-_BROKEN_OFF = "The other server broke off the transfer"
 _GIVEN_UP = "The other server gave the migration up"
 _NOT_ASKED = "The other server sends the processes of a container, for which nobody has asked"
 _NO_SOCKET = "Got no CRIU socket type for live migration"
@@ -89,79 +85,6 @@ class Native:
     limit: str = ""
 
 
-class Files:
-    """The socket of the files as rsync wants it; counts what goes over it. `silence`: seconds without a byte either way
-    that end it."""
-
-    def __init__(
-        self, socket: Socket, name: str = "", report: Report = lambda text: None, silence: float = math.inf
-    ) -> None:
-        self._socket = socket
-        self._silence = silence
-        self._name = name
-        self._report = report
-        self._count = 0
-        self._waiting = set[trio.CancelScope]()
-        self._since = self._reported = time.monotonic()
-
-    async def receive(self) -> bytes:
-        try:
-            message = await self._heard(self._socket.receive)
-        except trio.EndOfChannel:
-            raise NodeError(_BROKEN_OFF) from None
-        if message == END:
-            self._tell()
-            return b""
-        data = message.encode() if isinstance(message, str) else message
-        self._counted(len(data))
-        return data
-
-    async def chunks(self) -> AsyncIterator[bytes]:
-        """All that comes until the other side ends its direction."""
-        while data := await self.receive():
-            yield data
-
-    async def send(self, data: bytes) -> None:
-        try:
-            await self._heard(partial(self._socket.send, data))
-        except trio.BrokenResourceError:
-            raise NodeError(_BROKEN_OFF) from None
-        self._counted(len(data))
-
-    async def finish(self) -> None:
-        try:
-            await self._socket.send(END)
-        except trio.BrokenResourceError:
-            raise NodeError(_BROKEN_OFF) from None
-
-    async def _heard(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Does something that waits for the other side, until this has been silent for too long."""
-        with trio.CancelScope() as scope:
-            self._waiting.add(scope)
-            self._be_patient()
-            try:
-                return await work()
-            finally:
-                self._waiting.discard(scope)
-        raise NodeError(f"The other server has been silent for {self._silence:g} s")
-
-    def _be_patient(self) -> None:
-        for scope in self._waiting:
-            scope.deadline = trio.current_time() + self._silence
-
-    def _counted(self, size: int) -> None:
-        self._be_patient()
-        self._count += size
-        if time.monotonic() - self._reported >= _BETWEEN_REPORTS:
-            self._tell()
-
-    def _tell(self) -> None:
-        """Now and then, and at the end: what is small is through before the first report."""
-        self._reported = time.monotonic()
-        speed = int(self._count / max(self._reported - self._since, 0.001))
-        self._report(f"{self._name}: {show_size(self._count)} ({show_size(speed)}/s)")
-
-
 async def connected(sockets: Named, names: Iterable[str] = NAMES) -> None:
     """Returns when the sockets are connected; there is no limit on the time (spec/migration.md 1)."""
     for name in names:
@@ -181,12 +104,16 @@ async def send(
     processes, which run there then. `native`: the same volumes as streams, each once, if the sink takes them.
 
     NodeError with the sink's words, or that it broke off; DriverError with those of this host, which the sink hears."""
-    control = await sockets.get(CONTROL)
+    control, features = await sockets.get(CONTROL), _OFFERED | header.features
     if header.criu is not None:
         last = items[-1]
         items = [*items[:-1], replace(last, still=partial(_written, last.path)), last]
-    await control.send(encode_header(replace(header, fs=BTRFS if native else RSYNC, features=_OFFERED)))
+    await control.send(encode_header(replace(header, fs=BTRFS if native else RSYNC, features=features)))
     answer = await _answer(control)
+    if answer.refresh:
+        wanted = {one.name for one in answer.snapshots}
+        older = (item for item, one in zip(items, header.snapshots, strict=False) if one.name in wanted)
+        items, native = [*older, *items[len(header.snapshots) :]], None
     if departing and answer.criu != LIVE:
         await _decide(control, Verdict(False, _NO_SOCKET))
         raise NodeError(_NO_SOCKET)
@@ -278,7 +205,7 @@ class _Sender:
 
 
 async def break_off(sockets: Named, reason: str) -> None:
-    """Tells the sink that nothing more comes from this side, and why."""
+    """Tells the other side that this one gives up, and why."""
     await _decide(await sockets.get(CONTROL), Verdict(False, reason))
 
 
@@ -289,7 +216,7 @@ async def _decide(control: Socket, verdict: Verdict) -> None:
 
 
 class Sink:
-    """The sink's side. `meet` first, then `fill` per volume in the source's order, then `end`.
+    """The sink's side. `hear` and `answer` first, then `fill` per volume in the source's order, then `end`.
 
     Methods raise NodeError with the source's words, or that it broke off, and DriverError with this host's."""
 
@@ -302,26 +229,27 @@ class Sink:
         self.has_streams = False
         """Whether `subvolumes` and `take` follow, instead of `fill`."""
 
-    async def meet(self, judge: Callable[[Header], None] = lambda header: None, *, native: bool = False) -> Header:
-        """Waits for the source, and returns what it sends. What `judge` raises (NodeError) is told to the source, which
-        has sent no file then. `native`: streams of btrfs may come. A container that comes with its processes comes as
-        files: what it changed until they stand still follows."""
+    async def hear(self) -> Header:
+        """Waits for the source, and returns what it offers."""
         self._control = await self._sockets.get(CONTROL)
         self.header = await trio.to_thread.run_sync(decode_header, await _binary(self._control))
-        try:
-            judge(self.header)
-        except NodeError as error:
-            await _decide(self._control, Verdict(False, str(error)))
-            raise
+        return self.header
+
+    async def answer(self, *, native: bool = False, only: Collection[str] | None = None) -> None:
+        """Tells the source how to send. `only`: the snapshots that a refresh lacks. `native`: streams of btrfs may
+        come. A container that comes with its processes comes as files: what it changed until they stand still
+        follows."""
         self._features, criu = self.header.features & rsync.FEATURES, self.header.criu
         taken = criu if criu is None or (criu == LIVE and self._live) else STATELESS
         self.has_streams = native and self.header.fs == BTRFS and criu != LIVE
         self._listed = self.header.streams & LISTED if self.has_streams else frozenset()
         answer = Header(BTRFS if self.has_streams else RSYNC, taken, features=self._features, streams=self._listed)
+        if only is not None:
+            lacking = tuple(one for one in self.header.snapshots if one.name in only)
+            answer = replace(answer, refresh=True, snapshots=lacking)
         await self._control.send(encode_header(answer))
         if taken != criu:
             raise NodeError(_NOT_ASKED)
-        return self.header
 
     async def fill(self, path: Path, name: str, socket: str = FILES) -> None:
         """Fills a volume with the next one of the source; a directory with the state of processes, if the `socket` is
@@ -374,7 +302,7 @@ class Sink:
             try:
                 await self._control.send(encode_verdict(Verdict(True)))
             except trio.BrokenResourceError:
-                raise NodeError(_BROKEN_OFF) from None
+                raise NodeError(BROKEN_OFF) from None
             socket = await self._sockets.get(PROCESSES)
             with trio.move_on_after(_END_LIMIT), suppress(trio.EndOfChannel):
                 while True:

@@ -1,9 +1,12 @@
 """What is replicated of pools and volumes. A container's root volume has no document of its own: the container's one
 names its pool and member."""
 
+from collections.abc import Mapping
 from typing import Literal
 
 from lxdnode.drivers.storage import keys
+from lxdnode.drivers.storage.base import Kind
+from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.definitions.records import Definition, Noun, Words
 from lxdnode.node.store.documents import Record, Table
 
@@ -33,9 +36,22 @@ class Volume(Record, frozen=True):
     incarnation: int = 0
 
 
+class VolumeSnapshot(Record, frozen=True):
+    """`(volume-snapshots, VOLUME, ID)`: a snapshot of a custom volume, with the keys that this had then. Times are Unix
+    seconds; `expires_at` is 0 for never."""
+
+    name: str
+    description: str = ""
+    config: dict[str, str] = {}
+    created_at: float = 0.0
+    expires_at: float = 0.0
+    phase: VolumePhase = "created"
+
+
 KIND = "pool"
 POOLS = Table("pools", Pool, KIND)
 VOLUMES = Table("volumes", Volume)
+VOLUME_SNAPSHOTS = Table("volume-snapshots", VolumeSnapshot)
 NOUN = Noun(
     POOLS,
     KIND,
@@ -52,3 +68,14 @@ NOUN = Noun(
 def names_of(pool: str, volume: Volume) -> str:
     """The kind of the names that a volume's is one of: they are unique on a member, in a pool."""
     return f"volume:{pool}:{volume.kind}:{volume.member}"
+
+
+def on_host(volume: Volume) -> HostVolume:
+    """A volume as drivers know it."""
+    is_snapshot = volume.kind == "container" and "/" in volume.name
+    return HostVolume(Kind.SNAPSHOT if is_snapshot else Kind(volume.kind), volume.name, volume.config)
+
+
+def snapshot_on_host(id: str, config: Mapping[str, str] | None = None) -> HostVolume:
+    """A snapshot of a custom volume as drivers know it."""
+    return HostVolume(Kind.CUSTOM_SNAPSHOT, id, config or {})

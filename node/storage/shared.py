@@ -20,8 +20,7 @@ from lxdnode.node.members.rules import is_clustered
 from lxdnode.node.node import Node
 from lxdnode.node.storage import rules, volume_rules
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import KIND, NOUN, POOLS, Pool, Volume
-from lxdnode.node.storage.volumes import on_host
+from lxdnode.node.storage.records import KIND, NOUN, POOLS, Pool
 from lxdnode.node.store.documents import Draft
 
 logger = structlog.get_logger(__name__)
@@ -102,8 +101,9 @@ class Shared:
             pool, volume = volume_rules.locate(self._node.store.view(), id)
             driver = self._pools.driver(pool)
             async with Undo() as undo:
-                undo.add(f"give {volume.name} back", driver.release, on_host(volume))
-                await driver.make_ready(on_host(volume))
+                for one in volume_rules.with_snapshots(self._node.store.view(), id, volume):
+                    undo.add(f"give {one} back", driver.release, one)
+                    await driver.make_ready(one)
                 await self._node.store.transact(
                     lambda draft: volume_rules.change_member(draft, pool_id, id, self._node.member),
                     author=f"member:{self._node.member}",
@@ -117,9 +117,10 @@ class Shared:
             pool, volume = volume_rules.locate(self._node.store.view(), id)
             driver = self._pools.driver(pool)
             async with Undo() as undo:
-                undo.add(f"mount {volume.name} again", driver.make_ready, on_host(volume))
                 try:
-                    await driver.release(on_host(volume))
+                    for one in volume_rules.with_snapshots(self._node.store.view(), id, volume):
+                        undo.add(f"mount {one} again", driver.make_ready, one)
+                        await driver.release(one)
                 except DriverError as error:
                     raise NodeError(
                         f'Storage volume "{volume.name}" is in use on another member: stop the containers that use it '
@@ -167,9 +168,9 @@ def _volumes(name: str, snapshots: Iterable[str]) -> list[HostVolume]:
     return [HostVolume(Kind.CONTAINER, name), *(HostVolume(Kind.SNAPSHOT, f"{name}/{one}") for one in snapshots)]
 
 
-async def _make_ready(driver: Driver, volume: Volume, limiter: trio.CapacityLimiter) -> None:
+async def _make_ready(driver: Driver, volume: HostVolume, limiter: trio.CapacityLimiter) -> None:
     async with limiter:
         try:
-            await driver.make_ready(on_host(volume))
+            await driver.make_ready(volume)
         except DriverError as error:
             logger.error("a volume cannot be used", pool=driver.pool, volume=volume.name, error=str(error))

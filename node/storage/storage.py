@@ -22,12 +22,14 @@ from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.storage import volume_rules
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import POOLS, VOLUMES, Pool
+from lxdnode.node.storage.records import POOLS, VOLUMES, Pool, on_host
 from lxdnode.node.storage.shared import Shared
 from lxdnode.node.storage.snapshots import Snapshots, volumes_of
 from lxdnode.node.storage.strangers import Fill, Look, admit
 from lxdnode.node.storage.streams import Cargo, Streams
-from lxdnode.node.storage.volumes import Volumes, on_host
+from lxdnode.node.storage.volume_copies import VolumeCopies
+from lxdnode.node.storage.volume_migrations import VolumeMigrations
+from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.documents import Draft, View
 
 _MODE = 0o711
@@ -94,6 +96,8 @@ class Storage(Pools):
     def __init__(self, node: Node, images: Images) -> None:
         super().__init__(node)
         self.volumes = Volumes(node, self)
+        self.copies = VolumeCopies(node, self, self.volumes)
+        self.migrations = VolumeMigrations(node, self.volumes.snapshots, self.copies)
         self.shared = Shared(node, self)
         self._unpacked = Unpacked(node, self, images, self.volumes)
         self.snapshots = Snapshots(node, self)
@@ -135,7 +139,8 @@ class Storage(Pools):
             if pool.part(self._node.member).state != "created":
                 continue
             mine = self._known(view, pool_id, pool)
-            for kind, depth in ((Kind.CONTAINER, "*"), (Kind.CUSTOM, "*"), (Kind.SNAPSHOT, "*/*")):
+            for kind in (Kind.CONTAINER, Kind.CUSTOM, Kind.SNAPSHOT, Kind.CUSTOM_SNAPSHOT):
+                depth = "*/*" if kind is Kind.SNAPSHOT else "*"
                 folder = self.driver_of(pool).mount_point / DIRECTORIES[kind][0]
                 there = (Volume(kind, str(path.relative_to(folder))) for path in sorted(folder.glob(depth)))
                 found += [(pool.name, volume) for volume in there if volume not in mine]
@@ -151,9 +156,12 @@ class Storage(Pools):
 
     def _known(self, view: View, pool_id: str, pool: Pool) -> set[Volume]:
         """The volumes on this host of which documents speak. Those of all members are in a shared pool."""
-        known = [*volume_rules.root_volumes(view, pool.name), *(one for _id, one in view.all(VOLUMES, pool_id))]
-        is_shared = self.shared.has(pool.name)
-        return {on_host(volume) for volume in known if is_shared or volume.member == self._node.member}
+        is_shared, me = self.shared.has(pool.name), self._node.member
+        known = {on_host(one) for one in volume_rules.root_volumes(view, pool.name) if is_shared or one.member == me}
+        for id, volume in view.all(VOLUMES, pool_id):
+            if is_shared or volume.member == me:
+                known.update(volume_rules.with_snapshots(view, id, volume))
+        return known
 
     def unknown_paths(self, view: View) -> list[str]:
         """Where they are."""

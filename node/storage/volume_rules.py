@@ -1,6 +1,7 @@
 """What may be written about volumes that have documents of their own: custom ones, and unpacked images
 (spec/storage.md 5, spec/rest.md 9.2)."""
 
+import re
 import uuid
 from collections.abc import Iterator, Mapping
 from urllib.parse import quote
@@ -9,12 +10,24 @@ import msgspec
 
 from lxdnode.drivers.config import InvalidKey, filled
 from lxdnode.drivers.storage import keys, registry
+from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.containers.records import CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Container, Status
 from lxdnode.node.containers.records import KIND as CONTAINER
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
 from lxdnode.node.images import rules as image_rules
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, Volume, VolumeKind, names_of
+from lxdnode.node.storage.records import (
+    KIND,
+    POOLS,
+    VOLUME_SNAPSHOTS,
+    VOLUMES,
+    Pool,
+    Volume,
+    VolumeKind,
+    names_of,
+    on_host,
+    snapshot_on_host,
+)
 from lxdnode.node.store.documents import Draft, View
 
 
@@ -33,6 +46,8 @@ def check_new(kind: str, name: str) -> None:
         raise Invalid("No name provided")
     if "/" in name or name in (".", ".."):
         raise Invalid("Storage volume names may not contain slashes")
+    if re.fullmatch(r"\..*\.(fresh|before)", name):
+        raise Invalid(f"Restores use the name {name!r} for themselves: choose another one")
     if not kind:
         raise Invalid("You must provide a storage volume type of the storage volume")
     if kind != "custom":
@@ -76,10 +91,17 @@ def root_volumes(view: View, pool: str) -> Iterator[Volume]:
                 yield msgspec.structs.replace(volume, name=f"{container.name}/{snapshot.name}", **kept)
 
 
-def of_member(view: View, pool: str, member: int) -> Iterator[Volume]:
+def of_member(view: View, pool: str, member: int) -> Iterator[HostVolume]:
     """The volumes that a member has in a pool, those of containers and snapshots included."""
-    ready = all_volumes(view, view.find(KIND, pool) or "")
-    return (one for one in (*root_volumes(view, pool), *(one for _id, one in ready)) if one.member == member)
+    yield from (on_host(volume) for volume in root_volumes(view, pool) if volume.member == member)
+    for id, volume in all_volumes(view, view.find(KIND, pool) or ""):
+        if volume.member == member:
+            yield from with_snapshots(view, id, volume)
+
+
+def with_snapshots(view: View, id: str, volume: Volume) -> list[HostVolume]:
+    """A volume and its snapshots, whatever their phase."""
+    return [on_host(volume), *(snapshot_on_host(one) for one, _ in view.all(VOLUME_SNAPSHOTS, id))]
 
 
 def _owner_url(name: str) -> str:
@@ -145,6 +167,8 @@ def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
             f'The [size] properties cannot be changed for "{driver}" storage volumes of containers: the root disk says '
             f"it (lxc config device set {volume.name} root size=...)"
         )
+    if volume.kind != "custom" and "snapshots.expiry" in new:
+        raise Invalid("the key snapshots.expiry can be used with custom storage volumes only")
     try:
         keys.check_volume(driver, new)
     except InvalidKey as error:
@@ -224,6 +248,8 @@ def forget(draft: Draft, pool_id: str, id: str) -> None:
     if volume is not None:
         draft.unname(names_of(pool_id, volume), volume.name)
         draft.delete(VOLUMES, id, pool_id)
+        for snapshot, _ in list(draft.all(VOLUME_SNAPSHOTS, id)):
+            draft.delete(VOLUME_SNAPSHOTS, snapshot, id)
 
 
 def get(view: View, pool_id: str, id: str) -> Volume:
@@ -243,6 +269,8 @@ def users(view: View, pool: str, volume: Volume) -> list[str]:
         return [f"/1.0/images/{volume.name}"]
     if volume.kind == "container":
         return [_owner_url(volume.name)]
+    if "/" in volume.name:
+        return []
     containers = sorted(container.name for _id, container in _using_containers(view, pool, volume))
     profiles = sorted(
         profile.name

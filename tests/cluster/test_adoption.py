@@ -47,6 +47,7 @@ def test_what_came_after_a_backup_is_adopted_as_it_was(alone: Daemon, tmp_path: 
     alone.post("/1.0/containers/new/snapshots", {"name": "old"})
     alone.lxc("exec", "new", "--", "sh", "-c", "echo second > /root/data")
     alone.post("/1.0/storage-pools/default/volumes/custom", {"name": "vol", "config": {"user.what": "data"}})
+    alone.lxc("storage", "volume", "snapshot", "default", "vol", "older")
     before = alone.get("/1.0/containers/new")
     alone.command("cluster", "restore", "--yes", str(tmp_path / "documents"))
     assert alone.get("/1.0/containers") == []
@@ -54,8 +55,9 @@ def test_what_came_after_a_backup_is_adopted_as_it_was(alone: Daemon, tmp_path: 
     listed = out(alone, "adopt", "--dry-run")
     for name in ("default/containers/new", "default/snapshots/new/old", "default/custom/vol"):
         assert name in listed
-    assert listed.count("as in raft.before-epoch-2") == 3 and alone.get("/1.0/containers") == []
-    assert "3 done" in out(alone, "adopt", "--yes")
+    assert listed.count("as in raft.before-epoch-2") == 4 and alone.get("/1.0/containers") == []
+    assert "4 done" in out(alone, "adopt", "--yes")
+    alone.lxc("storage", "volume", "restore", "default", "vol", "older")
     assert alone.get("/internal/cluster/status")["unknown"] == []
 
     after = alone.get("/1.0/containers/new")

@@ -1,5 +1,8 @@
 """Containers, volumes and images between LXD 5.0.2 and lxd-node by the real client."""
 
+from functools import partial
+from pathlib import Path
+
 import pytest
 
 from tests.compat.matrix import Matrix, Way
@@ -90,17 +93,33 @@ def test_a_volume_that_a_container_has_used_on_lxd_belongs_to_one_here(peers: di
     ours.lxc("storage", "volume", "delete", "default", "used")
 
 
-def test_a_volume_with_snapshots_is_not_moved_here_without_them(peers: dict[str, Daemon]) -> None:
-    lxd, ours = peers["lxd"], peers["lxd-node"]
-    volumes = "/1.0/storage-pools/default/volumes/custom"
-    for remote, server in peers.items():
-        lxd.lxc("remote", "add", remote, f"unix://{server.socket}", check=False)
-    lxd.lxc("storage", "volume", "create", "default", "kept")
-    lxd.lxc("storage", "volume", "snapshot", "default", "kept", "old")
-    words = ("default/kept", "lxd-node:default/kept", "--mode", "relay")
-    done = lxd.lxc("storage", "volume", "move", *words, check=False)
-    assert done.returncode != 0 and b"The volume has snapshots" in done.stderr, done
-    assert len(lxd.get(f"{volumes}/kept/snapshots")) == 1 and ours.get(volumes) == []
-    lxd.lxc("storage", "volume", "copy", "default/kept", "default/bare", "--volume-only")
-    lxd.lxc("storage", "volume", "move", "default/bare", "lxd-node:default/bare", "--mode", "relay")
-    assert ours.get(volumes) == [f"{volumes}/bare"]
+@pytest.mark.extension("storage_api_remote_volume_snapshots")
+@pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
+def test_a_volume_comes_with_its_snapshots_and_is_refreshed(peers: dict[str, Daemon], source: str, target: str) -> None:
+    def folder(server: str) -> Path:
+        [found] = (peers[server].mounted / "storage-pools/default/custom").glob("*kept")
+        return found
+
+    def become(state: str) -> None:
+        for path in folder(source).iterdir():
+            path.unlink()
+        (folder(source) / state).touch()
+
+    here, there = (partial(peers[server].lxc, "storage", "volume") for server in (source, target))
+    peers[source].lxc("remote", "add", target, f"unix://{peers[target].socket}", check=False)
+    here("create", "default", "kept")
+    for states, options in ((("c", "b"), ()), (("a",), ("--refresh",))):
+        for state in states:
+            become(state)
+            here("snapshot", "default", "kept", state)
+        become("now")
+        here("copy", "default/kept", f"{target}:default/kept", "--mode", "relay", *options)
+        here("delete", "default", f"kept/{states[0]}")
+        assert [one.name for one in folder(target).iterdir()] == ["now"]
+    listed = peers[target].get("/1.0/storage-pools/default/volumes/custom/kept/snapshots?recursion=1")
+    assert [one["name"] for one in listed] == ["kept/b", "kept/a"]
+    for state in ("a", "b"):
+        there("restore", "default", "kept", state)
+        assert [one.name for one in folder(target).iterdir()] == [state]
+    for volume in (here, there):
+        volume("delete", "default", "kept")

@@ -261,6 +261,18 @@ async def test_a_snapshot_is_restored_as_often_as_it_takes(pool: Driver) -> None
         assert not (path / "rootfs/new").exists()
 
 
+async def test_a_custom_volume_gets_the_files_of_its_snapshot_again(pool: Driver) -> None:
+    volume, snapshot = Volume(Kind.CUSTOM, "data"), Volume(Kind.CUSTOM_SNAPSHOT, "0a-1b")
+    path = await pool.create_volume(volume)
+    (path / "before").touch()
+    await pool.copy_volume(volume, snapshot)
+    (path / "before").rename(path / "after")
+    await pool.restore_volume(snapshot, volume)
+    assert await pool.has_volume(snapshot)
+    await pool.delete_volume(snapshot)
+    assert [one.name for one in path.iterdir()] == ["before"] and not await pool.has_volume(snapshot)
+
+
 async def test_a_snapshot_moves_with_its_container(pool: Driver) -> None:
     await pool.create_volume(C1)
     path = await pool.copy_volume(C1, SNAPSHOT)

@@ -2,9 +2,11 @@
 
 Owns the operations; what must hold when the daemon dies in one is `ground.py`'s."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
+from lxdnode.drivers.host.syncing import sync_file_system
 from tests.harness.ground import Ground, Work
 
 _SECOND = "/1.0/storage-pools/second"
@@ -16,9 +18,39 @@ def _make(ground: Ground, name: str = "v", **fields: Any) -> None:
 
 
 def _fill(ground: Ground) -> None:
-    """A volume with a file."""
+    """A volume with a file, and a snapshot without it."""
     _make(ground)
+    _snapshot(ground, "empty")
+    _touch(ground)
+
+
+def _touch(ground: Ground) -> None:
     (ground.server.mounted / "storage-pools/default/custom/v/file").touch()
+    sync_file_system(ground.server.mounted / "storage-pools/default/custom/v")
+
+
+def _snapshot(ground: Ground, name: str = "new") -> None:
+    ground.server.post(f"{_VOLUMES}/custom/v/snapshots", {"name": name})
+
+
+def _refreshing() -> Work:
+    """`w` gets the file and the snapshot of `v`, and loses a snapshot of its own."""
+
+    def make_old(ground: Ground) -> None:
+        _make(ground, "w")
+        ground.server.post(f"{_VOLUMES}/custom/w/snapshots", {"name": "old"})
+
+    source, delete = {"type": "copy", "name": "v", "refresh": True}, partial(_delete, name="w")
+    refresh = partial(_make, name="w", source=source)
+    return Work(refresh, _both(delete, make_old), _both(_fill, make_old), _both(delete, _delete))
+
+
+def _both(first: Callable[[Ground], None], second: Callable[[Ground], None]) -> Callable[[Ground], None]:
+    def do(ground: Ground) -> None:
+        first(ground)
+        second(ground)
+
+    return do
 
 
 def _copy(ground: Ground) -> None:
@@ -86,6 +118,11 @@ VOLUMES: Mapping[str, Work] = {
     "create and unpack": Work(lambda g: g.create(g.name), _delete_with_image, _forget_image, stop=_unpack),
     "volume create": Work(_make, _delete),
     "volume copy": Work(_copy, lambda g: _delete(g, "w"), _fill, _delete),
+    "volume snapshot": Work(_snapshot, lambda g: _delete(g, "v/snapshots/new"), _fill, _delete),
+    "volume restore": Work(
+        lambda g: g.server.put(f"{_VOLUMES}/custom/v", {"restore": "empty"}), _touch, _fill, _delete
+    ),
+    "volume refresh": _refreshing(),
     "volume rename": _rename("v", "w"),
     "volume change": Work(lambda g: _change(g, "20MiB"), lambda g: _change(g, "10MiB"), _fill, _delete),
     "volume change of the pool": _between_pools(),

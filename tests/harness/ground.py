@@ -35,7 +35,7 @@ FILES = (
     "node/storage/pools.py",
     "node/storage/snapshots.py",
     "node/storage/storage.py",
-    "node/storage/volumes.py",
+    *(f"node/storage/{name}.py" for name in ("volumes", "volume_copies", "volume_snapshots")),
     "drivers/command.py",
     "drivers/devices/disk.py",
     "drivers/devices/leftovers.py",

@@ -72,7 +72,7 @@ async def test_the_header_of_a_migration(size: int, words: str) -> None:
     message = encode_header(Header()) + b"\x22\x01a" * (size // 3)  # names of snapshots
     async with loop_runs():
         with pytest.raises(NodeError, match=words):
-            await Sink(cast(Any, Source(message)), print).meet()
+            await Sink(cast(Any, Source(message)), print).hear()
 
 
 @pytest.mark.parametrize(

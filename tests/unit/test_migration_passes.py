@@ -13,8 +13,9 @@ from lxdnode.drivers.storage import rsync
 from lxdnode.node.containers.moves import passes
 from lxdnode.node.errors import NodeError
 from lxdnode.node.migration import session
+from lxdnode.node.migration.files import Files
 from lxdnode.node.migration.messages import LIVE, STATELESS, Header
-from lxdnode.node.migration.session import Files, Item, Sink, send
+from lxdnode.node.migration.session import Item, Sink, send
 from tests.harness.joined import joined
 from tests.harness.mappings import mapped
 
@@ -27,7 +28,8 @@ async def test_the_second_pass_has_what_was_written_by_a_memory_mapping(tmp_path
 
     async def receive() -> None:
         sink = Sink(there, lambda text: None)
-        await sink.meet()
+        await sink.hear()
+        await sink.answer()
         for _pass in range(2):
             await sink.fill(target, "c")
         await sink.end()
@@ -57,7 +59,8 @@ async def test_processes_stand_still_for_no_sink_that_falls_silent(
 
     async def receive() -> None:
         sink = Sink(there, lambda text: None, live=True)
-        await sink.meet()
+        await sink.hear()
+        await sink.answer()
         await sink.fill(target, "c")
         await trio.sleep_forever()
 

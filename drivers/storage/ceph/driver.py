@@ -177,7 +177,7 @@ class Ceph(Formatted):
         self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Still | None = None
     ) -> Path:
         path = await super().copy_volume(source, target, origin=origin, still=still)
-        if source.kind is not Kind.IMAGE and target.kind is not Kind.SNAPSHOT:
+        if source.kind is not Kind.IMAGE and not target.kind.is_snapshot:
             is_apart = source.kind is target.kind and is_false(self.config.get("ceph.rbd.clone_copy"))
             await self._images.part(self._name(target), always=is_apart)
         return path

@@ -27,8 +27,6 @@ from lxdnode.drivers.storage.base import (
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.undo import Undo
 
-_VOLUME_MODES = {Kind.CONTAINER: 0o711, Kind.SNAPSHOT: 0o711, Kind.IMAGE: 0o700, Kind.CUSTOM: 0o711}
-
 
 class Dir(Driver):
     """A pool in the directory `source`, by default the mount point itself; another one is bound there."""
@@ -136,7 +134,7 @@ class Dir(Driver):
     async def _make_directory(self, volume: Volume) -> None:
         path = self._make_way(volume)
         await self._make(path)
-        path.chmod(_VOLUME_MODES[volume.kind])
+        path.chmod(0o700 if volume.kind is Kind.IMAGE else 0o711)
 
     def _make_way(self, volume: Volume) -> Path:
         """Makes the directories above that of a volume; returns where the volume is to be. DriverError when something

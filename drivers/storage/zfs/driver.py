@@ -73,6 +73,7 @@ class Zfs(Mounting, Sender):
         await self._place.attach()
         if not await self._place.is_taken():
             raise DriverError(f'The ZFS dataset "{self._place.dataset}" of storage pool "{self.pool}" is not there')
+        await self._place.make_folders()
 
     async def _detach(self) -> None:
         """A zpool is in nobody's way."""
@@ -94,7 +95,7 @@ class Zfs(Mounting, Sender):
         await run("mount", *words, self._datasets.path(_name_of(volume)), path)
 
     async def _clone(self, source: Volume, target: Volume) -> None:
-        is_copy = source.kind is target.kind and target.kind is not Kind.SNAPSHOT
+        is_copy = source.kind is target.kind and not target.kind.is_snapshot
         copy = (
             self._datasets.duplicate
             if is_copy and is_false(self.config.get("zfs.clone_copy"))

@@ -56,10 +56,15 @@ class Place:
         size = ""
         if not await self.is_taken():
             size = await self._make()
-        for directory, _mode in DIRECTORIES.values():  # A daemon that died may have made some of them.
-            await zfs("create", "-p", f"{self.dataset}/{directory}")
         source = str(self._file) if self._is_own_file else self.dataset
         return {"source": source, "size": size or self._config.get("size", ""), "zfs.pool_name": self.dataset}
+
+    async def make_folders(self) -> None:
+        """Has the datasets that hold volumes. A pool of an older version lacks some."""
+        there = await Datasets(self.dataset).all()
+        for directory, _mode in DIRECTORIES.values():
+            if directory not in there:
+                await zfs("create", "-p", f"{self.dataset}/{directory}")
 
     async def _make(self) -> str:
         """Returns the size of the pool's own file, "" without one."""

@@ -22,12 +22,12 @@ from lxdnode.node.containers.backups.format import Description, Index, Saved
 from lxdnode.node.containers.configuration import find_requested
 from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.records import Devices, Snapshot, overlay
-from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.containers.source import Archive
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.node import Node
 from lxdnode.node.profiles.records import KIND, PROFILES
 from lxdnode.node.storage.records import POOLS
+from lxdnode.node.storage.snapshot_rules import check_name
 from lxdnode.node.storage.streams import BACKEND
 from lxdnode.node.store.documents import View
 
@@ -150,7 +150,7 @@ def _wanted_snapshots(index: Index, description: Description) -> list[Saved]:
     """The index says which snapshots are in the tarball: one of the container alone has none."""
     known = {one.name.rpartition("/")[2]: one for one in description.snapshots}
     for name in index.snapshots:
-        snapshot_rules.check_name(name)
+        check_name(name)
         if name not in known:
             raise Invalid(f"Backup says nothing of its snapshot {name}")
     return [known[name] for name in index.snapshots]

@@ -16,13 +16,13 @@ from lxdnode.drivers.storage import tree
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.node.containers.records import Snapshot, expand
 from lxdnode.node.containers.running.live import Paths
-from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import NodeError
 from lxdnode.node.migration import messages
 from lxdnode.node.migration.messages import LIVE
 from lxdnode.node.migration.session import PROCESSES, Named, Report, Sink
 from lxdnode.node.node import Node
 from lxdnode.node.profiles.records import KIND as PROFILE
+from lxdnode.node.storage.snapshot_rules import check_name
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.storage.strangers import Look, admit
 from lxdnode.node.store.documents import View
@@ -73,10 +73,11 @@ class ContainerSink:
     async def meet(self, pool: str) -> tuple[Snapshot, ...]:
         """Waits for the source, and says which snapshots it sends into a pool, oldest first."""
         self._reserved()
-        header = await self._sink.meet(native=self._storage.streams.are_native(pool))
+        header = await self._sink.hear()
+        await self._sink.answer(native=self._storage.streams.are_native(pool))
         view = self._node.store.view()
         for one in header.snapshots:
-            snapshot_rules.check_name(one.name)
+            check_name(one.name)
         return tuple(_record(view, one, self._stored) for one in header.snapshots)
 
     async def fill(self, pool: str, name: str, size: str) -> None:

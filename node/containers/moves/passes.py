@@ -13,7 +13,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import rsync
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.migration.dial import upgraded
-from lxdnode.node.migration.session import Files
+from lxdnode.node.migration.files import Files
 from lxdnode.node.wire.sockets import Socket
 
 logger = structlog.get_logger(__name__)

@@ -24,7 +24,7 @@ from lxdnode.node.containers.intents import SHIFTS
 from lxdnode.node.containers.records import Expanded, expand
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.node import Node
-from lxdnode.node.storage import volume_rules
+from lxdnode.node.storage import volume_rules, volume_snapshots
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import Volume
 from lxdnode.node.storage.storage import Storage
@@ -130,25 +130,39 @@ class VolumeOwners:
     """Those of custom volumes, by id. Where the kernel maps owners by the mount nothing stays shifted, and any
     containers share a volume. Methods raise DriverError or NodeError."""
 
-    def __init__(self, node: Node, pools: Pools) -> None:
+    def __init__(self, node: Node, pools: Pools, users: Users) -> None:
         self._node = node
         self._pools = pools
-        self._shifts = Shifts(node, "volumes", volume_rules.note_map)
+        self._shifts = Shifts(node, volume_snapshots.SHIFTS, volume_rules.note_map)
+        self._users = users
+        self._starting: list[str] = []
+        """The volumes with which containers are about to run, once for each."""
 
     @asynccontextmanager
-    async def fitted(
-        self, container: str, disks: Iterable[Mapping[str, str]], idmap: IdMap, users: Users
-    ) -> AsyncIterator[None]:
+    async def fitted(self, container: str, disks: Iterable[Mapping[str, str]], idmap: IdMap) -> AsyncIterator[None]:
         """Gives the volumes among some disks the owners that a container with this map needs, and keeps them so for the
         block, at the end of which it runs with them. DriverError while another one uses them by another map."""
         async with AsyncExitStack() as stack:
             for id in sorted(self._volumes(disks)):
                 volume, path = self._find(id)
+                if volume_snapshots.is_being_restored(self._node.notes, id):
+                    raise DriverError(f'Storage volume "{volume.name}" is being restored: try again after that')
+                self._starting.append(id)
+                stack.callback(self._starting.remove, id)
                 is_mapped = await trio.to_thread.run_sync(can_map, path)
                 if not is_mapped or _of_volume(volume):
                     await stack.enter_async_context(self._node.locks.hold(f"owners:{id}", "use"))
-                    await self._fit(container, id, () if is_mapped else idmap, users)
+                    await self._fit(container, id, () if is_mapped else idmap)
             yield
+
+    def check_idle(self, id: str) -> None:
+        """NodeError while a container runs with a volume, or is about to."""
+        names = ", ".join(sorted(name for _id, name, disks in self._users() if id in self._volumes(disks)))
+        if names or id in self._starting:
+            raise NodeError(
+                f"Cannot restore custom volume used by running instances: stop {names or 'them'}, or detach "
+                f'"{self._find(id)[0].name}"'
+            )
 
     def _volumes(self, disks: Iterable[Mapping[str, str]]) -> set[str]:
         """The volumes among some disks that are on this member."""
@@ -161,11 +175,11 @@ class VolumeOwners:
         pool, volume = volume_rules.locate(self._node.store.view(), id)
         return volume, self._pools.driver(pool).path(HostVolume(Kind.CUSTOM, volume.name))
 
-    async def _fit(self, container: str, id: str, wanted: IdMap, users: Users) -> None:
+    async def _fit(self, container: str, id: str, wanted: IdMap) -> None:
         volume, path = self._find(id)
         if is_same(_of_volume(volume), wanted) and id not in self._shifts.begun():
             return
-        self._check_unused(container, id, volume.name, users)
+        self._check_unused(container, id, volume.name)
         # Who copies the files takes them as they are recorded, and may take long.
         if work := self._node.locks.holder(id):
             raise DriverError(f'Storage volume "{volume.name}" is busy ({work}): try again when that has ended')
@@ -173,8 +187,8 @@ class VolumeOwners:
             old = await self._shifts.current(id, path, _of_volume(volume))
             await self._shifts.shift(id, path, old, wanted)
 
-    def _check_unused(self, container: str, id: str, volume: str, users: Users) -> None:
-        for other, name, disks in users():
+    def _check_unused(self, container: str, id: str, volume: str) -> None:
+        for other, name, disks in self._users():
             if other != container and id in self._volumes(disks):
                 raise DriverError(
                     f'Idmaps of container "{name}" and storage volume "{volume}" are not identical: on this file '

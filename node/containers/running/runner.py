@@ -5,8 +5,8 @@ the documents that say how they are. Refuses to ask whether a client may do it (
 locks). What runs is read from /proc alone, at each start of the daemon."""
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -66,7 +66,7 @@ class Runner(LiveContainers):
         self.range = idmap.host_range()
         self.checkpoints = Checkpoints(node, storage)
         self.owners = RootOwners(node, storage)
-        self.volume_owners = VolumeOwners(node, storage)
+        self.volume_owners = VolumeOwners(node, storage, self._disks)
         self.runtime: Runtime
         self.version = ""
         """Of liblxc, once this runs."""
@@ -89,7 +89,9 @@ class Runner(LiveContainers):
         async with open_spawner() as spawner, trio.open_nursery() as nursery:
             self.runtime = Runtime(spawner, self.layout, directory)
             self.version = await spawner.ask("version")
-            self._plugging = Plugging(self._node.directory, self._storage, self.runtime, nursery, self.fitted)
+            self._plugging = Plugging(
+                self._node.directory, self._storage, self.runtime, nursery, self.volume_owners.fitted
+            )
             self._nursery = nursery
             self.reports.start(nursery)
             await self._lxcfs.look()
@@ -98,12 +100,6 @@ class Runner(LiveContainers):
             task_status.started()
             nursery.start_soon(self._lxcfs.run, spawner)
             await self._hotplug.run()
-
-    def fitted(
-        self, id: str, disks: Iterable[Mapping[str, str]], idmap: idmap.IdMap
-    ) -> AbstractAsyncContextManager[None]:
-        """Gives the volumes among some disks the owners that a container with this map needs (`VolumeOwners`)."""
-        return self.volume_owners.fitted(id, disks, idmap, self._disks)
 
     @property
     def host(self) -> rules.Host:
@@ -123,7 +119,7 @@ class Runner(LiveContainers):
         if not stateful:
             await trio.to_thread.run_sync(starting.apply_templates, found, rootfs, disk_map)
         chosen = self._resources.balance({id: found.config.get("limits.cpu", "")})
-        async with self.fitted(id, found.devices.values(), found.idmap), Undo() as undo:
+        async with self.volume_owners.fitted(id, found.devices.values(), found.idmap), Undo() as undo:
             configuration, plugged = await self._prepare(found, undo, idmapped, chosen.get(id, ""))
             listening = await reach(id, listen, paths.devlxd)
             undo.add("close the socket", partial(parcels.close, listening))

@@ -3,7 +3,6 @@
 Owns their names, phases and LXD's words; refuses to touch the host, and to write what belongs to the container
 (`rules.py` does, a restore included)."""
 
-import re
 import time
 import uuid
 from collections.abc import Iterator
@@ -23,8 +22,9 @@ from lxdnode.node.containers.records import (
     overlay,
 )
 from lxdnode.node.containers.volatile import split
-from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
+from lxdnode.node.errors import AlreadyExists, NodeError, NotFound
 from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.storage.snapshot_rules import check_name, name_after
 from lxdnode.node.store.documents import Draft, View
 
 KIND = "snapshot"
@@ -34,16 +34,6 @@ KIND = "snapshot"
 def url(container: str) -> str:
     """Where the container of a snapshot is read, which is what most of its events name."""
     return f"/1.0/containers/{container}"
-
-
-def check_name(name: str) -> None:
-    """Refuses names that cannot be the second part of `CT/SNAP`, or a directory. Invalid."""
-    if not name:
-        raise Invalid("Snapshot name must not be empty")
-    if "/" in name:
-        raise Invalid("Snapshot names may not contain slashes")
-    if name in (".", "..") or "\0" in name or len(name.encode()) > 255:
-        raise Invalid(f"Invalid snapshot name: {name!r}")
 
 
 def all_of(view: View, container: str) -> list[tuple[str, Snapshot]]:
@@ -98,8 +88,7 @@ def as_container(view: View, container: str, snapshot: Snapshot) -> Expanded:
 
 def next_name(view: View, container: str) -> str:
     """`snapN` with the number after the highest in use."""
-    matches = (re.fullmatch(r"snap(\d+)", snapshot.name) for _, snapshot in view.all(SNAPSHOTS, container))
-    return f"snap{max((int(match[1]) + 1 for match in matches if match), default=0)}"
+    return name_after(snapshot.name for _, snapshot in view.all(SNAPSHOTS, container))
 
 
 def reserve(draft: Draft, container: str, id: str, name: str, *, stateful: bool = False) -> None:

@@ -1,0 +1,148 @@
+"""/1.0/storage-pools/POOL/volumes/TYPE/NAME/snapshots, as LXD 5.0 has them."""
+
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from functools import partial
+
+from quart.wrappers import Response
+
+from lxdnode.api.forward import forward
+from lxdnode.api.request import Call
+from lxdnode.api.responses import empty, etag_of, operation, sync
+from lxdnode.api.route import route
+from lxdnode.api.routes.volumes import find, locate, url
+from lxdnode.api.types.storage import VolumeSnapshot, VolumeSnapshotPut, VolumeSnapshotsPost
+from lxdnode.node.calendar import FIRST, moment
+from lxdnode.node.containers.records import CONTAINERS
+from lxdnode.node.containers.snapshots import rules as container_rules
+from lxdnode.node.errors import Invalid, NotFound
+from lxdnode.node.operations.operations import Operation
+from lxdnode.node.storage import snapshot_rules
+from lxdnode.node.storage.records import VolumeSnapshot as Record
+from lxdnode.node.store.documents import Draft, View
+
+_ALL = "/1.0/storage-pools/<pool>/volumes/<type>/<name>/snapshots"
+_ONE = f"{_ALL}/<snapshot>"
+_EXTENSION = "storage_api_volume_snapshots"
+
+
+@route("GET", _ALL, extension=_EXTENSION, target=True, answer=list[VolumeSnapshot])
+async def list_volume_snapshots(call: Call) -> Response:
+    """The snapshots of a volume, the oldest first; URLs, or objects with recursion."""
+    found = {f"{call.arguments['name']}/{one.name}": one for one in _all(call, await call.view())}
+    if call.recursion:
+        return sync([_render(name, snapshot) for name, snapshot in found.items()])
+    return sync([url(call.arguments["pool"], call.arguments["type"], name) for name in found])
+
+
+@route("POST", _ALL, extension=_EXTENSION, target=True, body=VolumeSnapshotsPost)
+async def create_volume_snapshot(call: Call) -> Response:
+    """Makes a snapshot of a custom volume, as an operation."""
+    body, view = await call.json(VolumeSnapshotsPost), await call.view()
+    member, id = _custom(call, view)
+    if body.name:
+        snapshot_rules.check_free(view, id, body.name)
+    expires_at = None if body.expires_at is None else _seconds(body.expires_at)
+    create = partial(call.parts.storage.volumes.snapshots.create, id, body.name, expires_at)
+    return _operation(call, member, "Creating", create)
+
+
+@route("GET", _ONE, extension=_EXTENSION, target=True, answer=VolumeSnapshot)
+async def show_volume_snapshot(call: Call) -> Response:
+    """One snapshot, with its ETag."""
+    name = call.arguments["snapshot"]
+    for snapshot in _all(call, await call.view()):
+        if snapshot.name == name:
+            return sync(_render(name, snapshot), etag=_etag(snapshot))
+    raise NotFound(f"Snapshot '{name}' of volume '{call.arguments['name']}' not found")
+
+
+@route("PUT", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotPut)
+async def replace_volume_snapshot(call: Call) -> Response:
+    """Replaces description and expiry; an absent one becomes empty."""
+    body = await call.json(VolumeSnapshotPut)
+    return await _change(call, VolumeSnapshotPut(body.description or "", body.expires_at or moment(FIRST)))
+
+
+@route("PATCH", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotPut)
+async def patch_volume_snapshot(call: Call) -> Response:
+    """Changes description or expiry; what is absent stays."""
+    return await _change(call, await call.json(VolumeSnapshotPut))
+
+
+@route("POST", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotsPost)
+async def rename_volume_snapshot(call: Call) -> Response:
+    """Gives a snapshot another name, as an operation."""
+    body, view, name = await call.json(VolumeSnapshotsPost), await call.view(), call.arguments["snapshot"]
+    member, id = _custom(call, view)
+    snapshot_rules.rename(Draft(view.state), id, name, body.name)  # For its refusals.
+    rename = partial(call.parts.storage.volumes.snapshots.rename, id, name, body.name)
+    return _operation(call, member, "Renaming", rename)
+
+
+@route("DELETE", _ONE, extension=_EXTENSION, target=True)
+async def delete_volume_snapshot(call: Call) -> Response:
+    """Deletes a snapshot, as an operation."""
+    view, name = await call.view(), call.arguments["snapshot"]
+    member, id = _custom(call, view)
+    snapshot_rules.find(view, id, name)
+    return _operation(call, member, "Deleting", partial(call.parts.storage.volumes.snapshots.delete, id, name))
+
+
+async def _change(call: Call, body: VolumeSnapshotPut) -> Response:
+    _member, volume = _custom(call, await call.view())
+
+    def change(draft: Draft) -> None:
+        id, old = snapshot_rules.find(draft, volume, call.arguments["snapshot"])
+        call.match(_etag(old))
+        description = old.description if body.description is None else body.description
+        expires_at = old.expires_at if body.expires_at is None else _seconds(body.expires_at)
+        snapshot_rules.change(draft, volume, [id], description=description, expires_at=expires_at)
+
+    await call.transact(change)
+    return empty()
+
+
+def _operation(call: Call, member: int, verb: str, work: Callable[[str], Awaitable[None]]) -> Response:
+    """Has a member do `work(author)`."""
+    if member != call.node.member:
+        return forward(call, member)
+    author, description = call.caller.author, f"{verb} storage volume snapshot"
+    resources = {"storage_volumes": [url(call.arguments["pool"], "custom", call.arguments["name"])]}
+
+    async def run(_operation: Operation) -> None:
+        await work(author)
+
+    create = call.node.operations.create
+    return operation(create(kind="task", description=description, resources=resources, run=run, author=author))
+
+
+def _custom(call: Call, view: View) -> tuple[int, str]:
+    if (kind := call.arguments["type"]) != "custom":
+        raise Invalid(f'Invalid storage volume type "{kind}": only snapshots of custom volumes are changed here')
+    return locate(call, view)
+
+
+def _all(call: Call, view: View) -> list[Record]:
+    """Those of a container's volume are the container's."""
+    volume = find(call, view)
+    if volume.kind != "container":
+        return list(snapshot_rules.all_of(view, locate(call, view)[1]).values())
+    return [
+        Record(name=one.name, description=one.volume_description, config=one.volume or {}, created_at=one.created_at)
+        for _id, one in container_rules.all_of(view, view.named(CONTAINERS, volume.name)[0])
+    ]
+
+
+def _render(name: str, snapshot: Record) -> VolumeSnapshot:
+    expires_at = moment(snapshot.expires_at or FIRST)
+    return VolumeSnapshot(snapshot.description, expires_at, name, snapshot.config, moment(snapshot.created_at))
+
+
+def _seconds(expires_at: datetime) -> float:
+    """0 for LXD's "never", the year 1."""
+    return max(expires_at.replace(tzinfo=expires_at.tzinfo or UTC).timestamp(), 0.0)
+
+
+def _etag(snapshot: Record) -> str:
+    return etag_of([snapshot.description, snapshot.expires_at])

@@ -1,0 +1,139 @@
+"""Custom volumes that go to another server or member, or come from one, with their snapshots (spec/migration.md 7).
+
+Owns what is believed of the other side. Each snapshot is received over the one before it, so that only what differs
+travels, and they share their data where the pool can."""
+
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
+
+import msgspec
+import structlog
+
+from lxdnode.drivers.config import InvalidKey
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import keys, tree
+from lxdnode.drivers.storage.base import Driver
+from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.undo import Undo
+from lxdnode.node.errors import NodeError
+from lxdnode.node.migration.messages import EXACT, Header, Snapshot
+from lxdnode.node.migration.session import Item, Named, Report, Sink, break_off, connected, send
+from lxdnode.node.node import Node
+from lxdnode.node.storage import snapshot_rules
+from lxdnode.node.storage.records import POOLS, VolumeSnapshot, on_host, snapshot_on_host
+from lxdnode.node.storage.volume_copies import Content, Source, Target, VolumeCopies
+from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
+
+logger = structlog.get_logger(__name__)
+_APART = 1e-4
+"""Seconds between snapshots that come with the same date, or with none: their dates keep their order."""
+
+
+class VolumeMigrations:
+    """Methods raise NodeError, or DriverError with the host's words."""
+
+    def __init__(self, node: Node, snapshots: VolumeSnapshots, copies: VolumeCopies) -> None:
+        self._node = node
+        self._snapshots = snapshots
+        self._copies = copies
+
+    async def send(self, source: Source, sockets: Named, report: Report) -> None:
+        """Sends a volume to who is at the other end of `sockets`, used or not."""
+        await connected(sockets)
+        async with self._snapshots.held(source.id, "migrate") as (driver, volume), AsyncExitStack() as stack:
+            view = self._node.store.view()
+            snapshots = source.snapshots(view)
+            sent = {f"{volume.name}/{snapshot.name}": snapshot_on_host(id) for id, snapshot in snapshots.items()}
+            sent[volume.name] = source.volume(view)
+            items = [Item(name, await stack.enter_async_context(driver.mounted(one))) for name, one in sent.items()]
+            header = Header(snapshots=tuple(map(_message, snapshots.values())), features=EXACT)
+            await send(sockets, header, items, report)
+
+    async def receive(self, target: Target, sockets: Named, report: Report) -> None:
+        """Makes or refreshes a volume by what comes over `sockets`. Nothing has changed when that breaks off."""
+        sink = Sink(sockets, report)
+        try:
+            await self._receive(target, sink)
+        except (DriverError, NodeError) as error:
+            await break_off(sockets, str(error))
+            raise NodeError(f"Error transferring storage volume: {error}") from error
+        await sink.end()
+
+    async def _receive(self, target: Target, sink: Sink) -> None:
+        header = await sink.hear()
+        driver = self._node.store.view().named(POOLS, target.pool)[1].driver
+        target, snapshots = _known(target, driver), _records(header.snapshots, driver)
+        old = self._copies.refreshed(target)
+        if (old or snapshots) and "delete" not in header.features:
+            raise NodeError(
+                "The other server cannot say which files were deleted: copy the volume alone, to a new name"
+            )
+        if old is None:
+            await self._copies.make(target, Content(snapshots, partial(_fill, sink, target.volume.name, None)))
+            return
+        async with self._snapshots.held(old, "refresh") as (_driver, volume):
+            fill = partial(_fill, sink, volume.name, on_host(volume))
+            await self._copies.refresh(old, target, Content(snapshots, fill))
+
+
+async def _fill(
+    sink: Sink,
+    name: str,
+    old: HostVolume | None,
+    driver: Driver,
+    snapshots: Mapping[str, HostVolume],
+    volume: HostVolume,
+) -> None:
+    """See `Content`. `old`: the volume that is refreshed, whose files need not come again."""
+
+    async def take(label: str) -> None:
+        async with driver.mounted(volume) as path:
+            await sink.fill(path, label)
+            await tree.sync(path)
+
+    await sink.answer(only=snapshots if old else None)  # First: the source does not wait for a large copy.
+    async with Undo() as undo:
+        await (driver.copy_volume(old, volume) if old else driver.create_volume(volume))
+        undo.add(f"delete {volume}", driver.delete_volume, volume)
+        for own, snapshot in snapshots.items():
+            await take(f"{name}/{own}")
+            await driver.copy_volume(volume, snapshot)
+        await take(name)
+
+
+def _known(target: Target, driver: str) -> Target:
+    """Without the keys that only other drivers or newer servers have, as LXD takes it: the client sends all that the
+    source has."""
+    volume = target.volume
+    known = keys.known_volume_keys(driver, volume.config)
+    if left_out := sorted(volume.config.keys() - known.keys()):
+        logger.warning("keys that volumes do not have here are left out", volume=volume.name, keys=left_out)
+    return replace(target, volume=msgspec.structs.replace(volume, config=known))
+
+
+def _message(snapshot: VolumeSnapshot) -> Snapshot:
+    made, ends = int(snapshot.created_at), int(snapshot.expires_at)
+    return Snapshot(snapshot.name, snapshot.config, created_at=made, expires_at=ends, description=snapshot.description)
+
+
+def _records(messages: Sequence[Snapshot], driver: str) -> list[VolumeSnapshot]:
+    """NodeError for names and values that no snapshot can have."""
+    if len({one.name for one in messages}) != len(messages):
+        raise NodeError("The other server sends two snapshots of the same name")
+    records, now, made = [], time.time(), 0.0
+    for one in messages:
+        snapshot_rules.check_name(one.name)
+        try:
+            keys.check_volume(driver, keys.known_volume_keys(driver, one.config))
+        except InvalidKey as error:
+            raise NodeError(f"Snapshot {one.name}: {error}") from None
+        made, ends = max(min(one.created_at or now, now), made + _APART), max(one.expires_at, 0)
+        records.append(
+            VolumeSnapshot(
+                name=one.name, description=one.description, config=one.config, created_at=made, expires_at=ends
+            )
+        )
+    return records

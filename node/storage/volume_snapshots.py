@@ -1,0 +1,226 @@
+"""The snapshots of this member's custom volumes: made, restored, removed, and expired.
+
+Owns the order of document and host. All work holds the lock of the volume, so whoever gets that lock and finds a
+snapshot that is not `created` has found what failed work left."""
+
+import time
+import uuid
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+from functools import partial
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import keys
+from lxdnode.drivers.storage.base import Driver
+from lxdnode.drivers.undo import Undo
+from lxdnode.node.durable import Notes
+from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.node import Node
+from lxdnode.node.storage import snapshot_rules, volume_rules
+from lxdnode.node.storage.pools import Pools
+from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, Volume, VolumeSnapshot, on_host, snapshot_on_host
+from lxdnode.node.store.documents import Draft
+from lxdnode.raft.log import Log
+
+logger = structlog.get_logger(__name__)
+SHIFTS, _RESTORES = "volumes", "volume-restores"
+"""The kinds of notes, by the volume's id: the owners of its files are being changed; a `Restore`."""
+_LOOK = 60.0
+"""Seconds between two looks for snapshots that have expired, as with LXD."""
+CheckIdle = Callable[[str], None]
+"""Raises NodeError while a container runs or starts with the volume of an id."""
+
+
+class Restore(msgspec.Struct):
+    """The note that a volume gets the files of a `snapshot`. A refresh ends with one, by which the snapshots `gained`
+    come to be and those in `lost` go. All are ids."""
+
+    snapshot: str
+    gained: list[str] = []
+    lost: list[str] = []
+
+
+def is_being_restored(notes: Notes, id: str) -> bool:
+    """Whether the files of a volume may be half those of a snapshot."""
+    return notes.get(_RESTORES, id, Restore) is not None
+
+
+class VolumeSnapshots:
+    """Volumes are given by id. Methods raise NodeError, or DriverError with the host's words."""
+
+    def __init__(self, node: Node, pools: Pools) -> None:
+        self._node = node
+        self._pools = pools
+
+    @asynccontextmanager
+    async def held(self, id: str, work: str) -> AsyncIterator[tuple[Driver, Volume]]:
+        """Holds a volume of this member for a block. A restore that was broken off is finished first."""
+        await self._node.until_ready()
+        async with self._node.locks.hold(id, work):
+            await self._finish_restore(id, self._author)
+            yield self._find(id)
+
+    def _find(self, id: str) -> tuple[Driver, Volume]:
+        pool, volume = volume_rules.locate(self._node.store.view(), id)
+        if volume.member != self._node.member or volume.phase == "deleting":
+            raise NotFound(f"Volume '{volume.name}' has left this member meanwhile")
+        return self._pools.driver(pool), volume
+
+    async def create(self, id: str, name: str, expires_at: float | None, author: str) -> None:
+        """Makes a snapshot; "" is the next free name. `expires_at`: 0 for never, None for what the volume says."""
+        async with self.held(id, "snapshot") as (driver, volume), Undo() as undo:
+            view, fresh = self._node.store.view(), str(uuid.uuid4())
+            name = name or snapshot_rules.name_after(one.name for one in snapshot_rules.all_of(view, id).values())
+            snapshot_rules.check_free(view, id, name)
+            undo.add("remove the snapshot", self.tidy, id)
+            await self.reserve(id, {fresh: _snapshot_of(volume, name, expires_at)}, author)
+            await driver.copy_volume(on_host(volume), snapshot_on_host(fresh, volume.config))
+            confirm = partial(snapshot_rules.change, volume=id, ids=[fresh], phase="created")
+            await self._write(author, f"snapshot volume {volume.name}/{name}", confirm, undo)
+
+    async def reserve(self, id: str, snapshots: Mapping[str, VolumeSnapshot], author: str) -> None:
+        """Writes that the data of some snapshots are made next, by who holds the volume."""
+        if snapshots:
+            request = f"begin snapshots of volume {self._find(id)[1].name}"
+            await self._write(author, request, lambda draft: snapshot_rules.reserve(draft, id, snapshots))
+
+    async def rename(self, id: str, name: str, new: str, author: str) -> None:
+        """Gives a snapshot another name."""
+        async with self.held(id, "rename a snapshot") as (_driver, volume):
+            request = f"rename snapshot of volume {volume.name}/{name}"
+            await self._write(author, request, lambda draft: snapshot_rules.rename(draft, id, name, new))
+
+    async def delete(self, id: str, name: str, author: str) -> None:
+        """Removes a snapshot."""
+
+        def condemn(draft: Draft) -> None:
+            snapshot_rules.change(draft, id, [snapshot_rules.find(draft, id, name)[0]], phase="deleting")
+
+        async with self.held(id, "delete a snapshot") as (_driver, volume):
+            await self._write(author, f"delete snapshot of volume {volume.name}/{name}", condemn)
+            await self.tidy(id)
+
+    async def restore(self, id: str, name: str, check_idle: CheckIdle, author: str) -> None:
+        """Gives a volume that no container runs with the files of a snapshot."""
+        async with self.held(id, "restore"):
+            snapshot, _record = snapshot_rules.find(self._node.store.view(), id, name)
+            await self.put_back(id, Restore(snapshot), check_idle, author)
+
+    async def put_back(self, id: str, restore: Restore, check_idle: CheckIdle, author: str) -> None:
+        """The same, by who holds the volume. No container starts with it while the note is there."""
+        self._node.store.check_quorum()
+        check_idle(id)
+        self._node.notes.put(_RESTORES, id, restore)
+        await self._finish_restore(id, author)
+
+    async def _finish_restore(self, id: str, author: str) -> None:
+        """Does what the note says, if there is one. It stays while the cluster cannot be told."""
+        if (restore := self._node.notes.get(_RESTORES, id, Restore)) is None:
+            return
+        try:
+            await self._restore(id, restore, author)
+        except (DriverError, NotFound):
+            self._node.notes.delete(_RESTORES, id, durably=True)
+            raise
+        self._node.notes.delete(_RESTORES, id, durably=True)
+
+    async def _restore(self, id: str, restore: Restore, author: str) -> None:
+        driver, volume = self._find(id)
+        snapshot = self._node.store.view().get(VOLUME_SNAPSHOTS, restore.snapshot, id)
+        if snapshot is None:
+            raise NotFound(f"The snapshot that volume '{volume.name}' was to get has gone")
+        await driver.restore_volume(snapshot_on_host(restore.snapshot), on_host(volume))
+        self._node.notes.delete(SHIFTS, id, durably=True)
+
+        def write(draft: Draft) -> None:
+            snapshot_rules.note_restored(draft, id, snapshot)
+            snapshot_rules.change(draft, id, restore.gained, phase="created")
+            snapshot_rules.change(draft, id, restore.lost, phase="deleting")
+
+        await self._write(author, f"restore volume {volume.name}", write)
+        if driver.capabilities.quotas:
+            await driver.set_quota(on_host(volume), parse_size(volume.config.get("size", "")))
+
+    async def tidy(self, id: str) -> None:
+        """Removes what is half made or half gone of the snapshots of a volume, by who holds it."""
+        if not is_being_restored(self._node.notes, id):
+            await self._remove(id, lambda snapshot: snapshot.phase != "created")
+
+    async def remove_all(self, id: str) -> None:
+        """Removes the snapshots of a volume that goes, by who holds it."""
+        await self._remove(id, lambda snapshot: True)
+        self._node.notes.delete(_RESTORES, id)
+
+    async def _remove(self, id: str, goes: Callable[[VolumeSnapshot], bool]) -> None:
+        view = self._node.store.view()
+        for one, snapshot in view.all(VOLUME_SNAPSHOTS, id):
+            if goes(snapshot):
+                pool, volume = volume_rules.locate(view, id)
+                await self._pools.driver(pool).delete_volume(snapshot_on_host(one))
+                forget = partial(Draft.delete, table=VOLUME_SNAPSHOTS, id=one, group=id)
+                await self._write(self._author, f"forget snapshot of volume {volume.name}/{snapshot.name}", forget)
+
+    async def expire(self, own: Log) -> None:
+        """Does `finish` now and then, until cancelled."""
+        await self._node.ready.wait()
+        while True:
+            await trio.sleep(_LOOK)
+            await self.finish()
+
+    async def finish(self) -> None:
+        """Ends restores that were broken off, and removes snapshots that have expired or that failed work has left. A
+        volume that somebody holds waits for the next time."""
+        for id in sorted({*self._node.notes.names(_RESTORES), *self._with_work()}):
+            if self._node.locks.holder(id):
+                continue
+            try:
+                async with self._node.locks.hold(id, "clean up"):
+                    await self._finish_restore(id, self._author)
+                    await self._write(self._author, "expire snapshots of a volume", partial(self._condemn, id=id))
+                    await self.tidy(id)
+            except (DriverError, NodeError, OSError) as error:
+                logger.error("work on the snapshots of a volume is still unfinished", volume=id, error=str(error))
+
+    def _with_work(self) -> list[str]:
+        view = self._node.store.view()
+        found = (pair for pool_id, _pool in view.all(POOLS) for pair in volume_rules.all_volumes(view, pool_id))
+        mine = (id for id, volume in found if volume.member == self._node.member)
+        return [id for id in mine if any(_is_to_go(one) for _, one in view.all(VOLUME_SNAPSHOTS, id))]
+
+    def _condemn(self, draft: Draft, id: str) -> None:
+        """The log decides what goes: this member may not have heard of a new expiry, or of the volume's new member."""
+        if volume_rules.locate(draft, id)[1].member != self._node.member:
+            raise NotFound("The volume has left this member meanwhile")
+        due = [one for one, snapshot in draft.all(VOLUME_SNAPSHOTS, id) if _is_to_go(snapshot)]
+        snapshot_rules.change(draft, id, due, phase="deleting")
+
+    @property
+    def _author(self) -> str:
+        return f"member:{self._node.member}"
+
+    async def _write(self, author: str, request: str, rule: Callable[[Draft], None], undo: Undo | None = None) -> None:
+        await self._node.store.transact(rule, author=author, request=request, undo=undo)
+
+
+def _snapshot_of(volume: Volume, name: str, expires_at: float | None) -> VolumeSnapshot:
+    now = datetime.now(UTC)
+    if expires_at is None:
+        end = keys.expiry(volume.config.get("snapshots.expiry", ""), now)
+        expires_at = end.timestamp() if end > now else 0.0
+    return VolumeSnapshot(
+        name=name,
+        description=volume.description,
+        config=volume.config,
+        created_at=now.timestamp(),
+        expires_at=expires_at,
+    )
+
+
+def _is_to_go(snapshot: VolumeSnapshot) -> bool:
+    return snapshot.phase != "created" or 0 < snapshot.expires_at <= time.time()

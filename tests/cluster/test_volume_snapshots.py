@@ -1,0 +1,167 @@
+"""Snapshots of custom volumes, by `lxc`, through a member that does not have the volume."""
+
+import os
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from tests.harness.daemons import ApiError, Cluster, unhurried, within
+
+pytestmark = pytest.mark.slow
+LARGE = 8 << 20
+
+
+class Pool:
+    """A pool of the cluster, as m1 is asked about it. Volumes are on m2 unless a test says otherwise."""
+
+    def __init__(self, cluster: Cluster, name: str) -> None:
+        self.cluster, self.name, self.api = cluster, name, cluster[1]
+        self.url = f"/1.0/storage-pools/{name}/volumes/custom"
+
+    def do(self, verb: str, *words: str) -> str:
+        return self.api.lxc("storage", "volume", verb, self.name, *words).stdout.decode()
+
+    def copy(self, source: str, target: str, *words: str, member: int = 2) -> None:
+        places = ("--target", "m2", "--destination-target", f"m{member}")
+        self.api.lxc("storage", "volume", "copy", f"{self.name}/{source}", target, *places, *words)
+
+    def path(self, volume: str = "v", member: int = 2) -> Path:
+        return self.cluster[member].mounted / "storage-pools" / self.name / "custom" / volume
+
+    def become(self, state: str) -> None:
+        """Has `v` say a word in a file, whose size and time stay the same, and in a key."""
+        (self.path() / "state").write_text(state.ljust(10))
+        os.utime(self.path() / "state", (1, 1))
+        self.api.patch(f"{self.url}/v", {"config": {"user.state": state}, "description": state})
+
+    def keep(self, state: str) -> None:
+        """The same, and a snapshot of that name."""
+        self.become(state)
+        self.do("snapshot", "v", state)
+
+    def states(self, volume: str, member: int = 2) -> list[str]:
+        """What a volume says, then what it says after a restore of each snapshot."""
+        said = [(self.path(volume, member) / "state").read_text().strip()]
+        for one in self.api.get(f"{self.url}/{volume}/snapshots?recursion=1"):
+            self.do("restore", volume, one["name"].partition("/")[2])
+            said.append((self.path(volume, member) / "state").read_text().strip())
+            assert said[-1] == one["config"]["user.state"] == one["description"]
+        return said
+
+
+@pytest.fixture(scope="module")
+def pools(cluster: Cluster) -> dict[str, Pool]:
+    for member in cluster.members:
+        cluster[1].lxc("storage", "create", "fast", "btrfs", "size=512MiB", "--target", member.name)
+    cluster[1].lxc("storage", "create", "fast", "btrfs")
+    return {"dir": Pool(cluster, "default"), "btrfs": Pool(cluster, "fast")}
+
+
+@pytest.fixture(params=["dir", "btrfs"])
+def pool(request: pytest.FixtureRequest, cluster: Cluster, pools: dict[str, Pool]) -> Iterator[Pool]:
+    """With the volume `v`, which says "now", and its snapshots "older" and "newer". They go with their volumes."""
+    made = pools[request.param]
+    made.do("create", "v", "--target", "m2")
+    made.keep("older")
+    made.keep("newer")
+    made.become("now")
+    yield made
+    for member in cluster.members:
+        for url in (url for one in pools.values() for url in member.get(one.url) if "/snapshots/" not in url):
+            member.delete(url)
+        assert list(member.mounted.glob("storage-pools/*/custom*/*")) == []
+
+
+@pytest.mark.extension("storage_api_volume_snapshots")
+def test_snapshots_are_listed_renamed_restored_and_deleted(pool: Pool) -> None:
+    pool.do("snapshot", "v")
+    assert "v/snap0" in pool.do("list") and "name: snap0" in pool.do("show", "v/snap0")
+    pool.do("delete", "v/snap0")
+    pool.do("rename", "v/older", "v/first")
+    pool.do("rename", "v", "w")
+    assert pool.api.get(f"{pool.url}/w/snapshots") == [f"{pool.url}/w/snapshots/{one}" for one in ("first", "newer")]
+    assert pool.states("w") == ["now", "older", "newer"]
+    assert pool.do("get", "w", "user.state") == "now\n"
+    for method, path, body, status in (
+        ("POST", "w/snapshots", {"name": "first"}, 409),
+        ("POST", "w/snapshots", {"name": "a/b"}, 400),
+        ("POST", "w/snapshots/newer", {"name": "first"}, 409),
+        ("DELETE", "w/snapshots/older", None, 404),
+        ("DELETE", "w%2Ffirst", None, 404),
+        ("PUT", "w", {"restore": "older"}, 404),
+        ("PATCH", "w", {"config": {"snapshots.expiry": "1 day"}}, 400),
+    ):
+        assert pool.api.request(method, f"{pool.url}/{path}", body)[0] == status, path
+
+
+def test_nothing_is_restored_under_a_container_that_runs(pool: Pool, cluster_fingerprint: str) -> None:
+    lxc, disk = pool.api.lxc, {"type": "disk", "pool": pool.name, "source": "v", "path": "/mnt"}
+    pool.api.post("/1.0/profiles", {"name": "data", "devices": {"data": disk}})
+    lxc("launch", cluster_fingerprint, "c1", "--profile", "default", "--profile", "data", "--target", "m2")
+    with pytest.raises(ApiError, match="used by running instances: stop c1"):
+        pool.api.put(f"{pool.url}/v", {"restore": "older"})
+    lxc("stop", "--force", "c1")
+    pool.do("restore", "v", "older")
+    lxc("start", "c1")
+    assert lxc("exec", "c1", "--", "cat", "/mnt/state").stdout.strip() == b"older"
+    lxc("delete", "--force", "c1")
+    pool.api.delete("/1.0/profiles/data")
+
+
+@pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
+def test_a_copy_has_the_snapshots_unless_it_is_told(pool: Pool, pools: dict[str, Pool], member: int) -> None:
+    (pool.path() / "link").hardlink_to(pool.path() / "state")
+    pool.copy("v", "fast/whole", member=member)
+    pool.copy("v", "fast/alone", "--volume-only", member=member)
+    pool.copy("v/older", "fast/one", member=member)
+    fast = pools["btrfs"]
+    assert (fast.path("whole", member) / "link").stat().st_nlink == 2
+    assert (fast.states("alone", member), fast.states("one", member)) == (["now"], ["older"])
+    pool.api.post(f"{fast.url}/whole", {"name": "moved", "pool": "default"})
+    assert pools["dir"].states("moved", member) == ["now", "older", "newer"]
+
+
+@pytest.mark.extension("custom_volume_refresh")
+@pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
+def test_a_refresh_brings_what_has_changed(pool: Pool, member: int) -> None:
+    (pool.path() / "large").write_bytes(os.urandom(LARGE))
+    pool.copy("v", f"{pool.name}/w", "--refresh", member=member)
+    pool.do("delete", "v/older")
+    pool.keep("newest")
+    pool.become("later")
+    before = pool.cluster.switch.passed(member)
+    pool.copy("v", f"{pool.name}/w", "--refresh", member=member)
+    assert pool.cluster.switch.passed(member) - before < LARGE / 8
+    assert pool.states("w", member) == ["later", "newer", "newest"]
+    pool.copy("v", f"{pool.name}/w", "--refresh", "--volume-only", member=member)
+    assert pool.states("w", member) == ["later", "newer", "newest"]
+
+
+@pytest.mark.extension("custom_volume_snapshot_expiry")
+@pytest.mark.parametrize("pool", ["dir"], indirect=True)
+def test_snapshots_expire(pool: Pool) -> None:
+    url = f"{pool.url}/v/snapshots"
+    pool.do("set", "v", "snapshots.expiry", "1w 2H")
+    pool.do("snapshot", "v", "week")
+    made, ends = (datetime.fromisoformat(pool.api.get(f"{url}/week")[key]) for key in ("created_at", "expires_at"))
+    assert ends - made == timedelta(weeks=1, hours=2)
+    pool.do("set", "v", "snapshots.expiry", "1S")
+    pool.do("snapshot", "v", "ever", "--no-expiry")
+    pool.do("snapshot", "v", "second")
+    pool.api.patch(f"{url}/older", {"expires_at": "2006-01-02T15:04:05Z"})
+    left = [f"{url}/{name}" for name in ("newer", "week", "ever")]
+    within(unhurried(75), "two have expired", lambda: pool.api.get(url) == left)
+
+
+@pytest.mark.extension("storage_volume_state")
+@pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
+def test_a_restored_volume_keeps_its_limit_and_tells_what_it_takes(pool: Pool) -> None:
+    pool.do("set", "v", "size", "12MiB")
+    pool.do("restore", "v", "older")
+    (pool.path() / "large").write_bytes(os.urandom(LARGE))
+    pool.do("snapshot", "v", "shared")
+    assert "Usage: 8.0" in pool.do("info", "v")
+    with pytest.raises(OSError, match="Disk quota exceeded"):
+        (pool.path() / "more").write_bytes(os.urandom(LARGE))
