@@ -37,7 +37,6 @@ BROKEN = (
     trio.BrokenResourceError,
     trio.ClosedResourceError,
     trio.TooSlowError,
-    msgspec.DecodeError,
     HelloRefused,
 )
 """How a stream ends, and what a hello that fails raises."""
@@ -46,6 +45,13 @@ BROKEN = (
 def encode(message: Message) -> bytes:
     body = _encoder.encode(message)
     return _LENGTH.pack(len(body)) + body
+
+
+def _decode(body: bytearray) -> Message:
+    try:
+        return _decoder.decode(body)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise trio.BrokenResourceError(f"a frame that is no message: {error}") from error
 
 
 class _Frames:
@@ -78,7 +84,7 @@ class _Frames:
             end = offset + _LENGTH.size + length
             if end > len(self._data):
                 break
-            messages.append(_decoder.decode(self._data[offset + _LENGTH.size : end]))
+            messages.append(_decode(self._data[offset + _LENGTH.size : end]))
             offset = end
         del self._data[:offset]
         return messages

@@ -1,6 +1,8 @@
 """A member leaves while clients go on."""
 
 import re
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -20,6 +22,17 @@ from tests.harness.deaths import doom, order, take_death
 pytestmark = pytest.mark.slow
 
 ROOT = {"type": "disk", "path": "/", "pool": "default"}
+GREET = """
+import socket, ssl, sys
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+context.load_cert_chain(sys.argv[2] + "/server.crt", sys.argv[2] + "/server.key")
+context.set_alpn_protocols(["lxd-node-raft/1"])
+stream = context.wrap_socket(socket.create_connection((sys.argv[1], 8443)))
+assert b"hello" in stream.recv(65536)
+stream.sendall(bytes.fromhex("00000005 81 a161 a1ff"))
+stream.recv(65536)
+"""
 
 
 @pytest.fixture
@@ -147,6 +160,14 @@ def test_no_container_is_lost_that_is_made_meanwhile(three: Cluster) -> None:
         client.join()
     there = {url.rpartition("/")[2] for url in three[1].get("/1.0/containers")}
     assert acknowledged and set(acknowledged) <= there
+
+
+def test_who_was_removed_ends_no_daemon_by_a_hello_that_is_no_text(three: Cluster) -> None:
+    three[3].end()
+    three[1].delete("/1.0/cluster/members/m3?force=1")
+    arguments = three[1].address.partition(":")[0], str(three[3].directory)
+    subprocess.run([*host_of(three[3]).enter, sys.executable, "-c", GREET, *arguments], check=True, timeout=20)
+    three[1].post("/1.0/profiles", {"name": "after"})
 
 
 def test_who_was_removed_makes_no_logins(three: Cluster) -> None:

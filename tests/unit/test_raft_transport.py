@@ -9,7 +9,7 @@ import trio.testing
 from lxdnode.raft.core import Message
 from lxdnode.raft.errors import HelloRefused
 from lxdnode.raft.journal import Identity
-from lxdnode.raft.transport import ARRIVAL, FRAME_LIMIT, PATIENCE, SILENCE, Transport, encode
+from lxdnode.raft.transport import ARRIVAL, BROKEN, FRAME_LIMIT, PATIENCE, SILENCE, Transport, encode
 from tests.harness.loops import loop_runs
 
 
@@ -241,3 +241,12 @@ async def test_who_was_removed_does_not_hold_up_the_others() -> None:
         nursery.start_soon(theirs.send_all, dear)
         with pytest.raises(trio.BrokenResourceError, match="a frame of"):
             await Side(1).transport.dismiss(ours, 2, {"type": "removed"})
+
+
+@pytest.mark.parametrize("value", [b"\xa1\xff", b"\x91" * 4000 + b"\x00"], ids=["no-utf8", "nested"])
+async def test_a_hello_that_cannot_be_read_ends_its_stream_and_nothing_else(value: bytes) -> None:
+    ours, theirs = _pair()
+    hello = b"\x81\xa4type" + value
+    await theirs.send_all(len(hello).to_bytes(4) + hello)
+    with pytest.raises(BROKEN):
+        await Side(1).transport.dismiss(ours, 2, {"type": "removed"})
