@@ -46,10 +46,12 @@ class Election:
 
     @property
     def _is_needed(self) -> bool:
-        """Whether this member has just lost its vote, and one voter is left, which may have lost the entry that says
-        so: nobody else could lead then (dissertation, 4.2.2). It needs the vote of that one."""
+        """Whether this member has just lost its vote, as one of an even number. Those who lack the entry that says
+        so may need that vote, and do not get it: nobody else could lead then (dissertation, 4.2.2).
+
+        The library counts this member too. Only of an even number is such a majority also one of the others."""
         journal = self._journal
-        return len(journal.members.voters) == 1 and self.own in journal.members_at(journal.commit).voters
+        return len(journal.members.voters) % 2 == 1 and self.own in journal.members_at(journal.commit).voters
 
     def check(self, now: float, linked: Collection[int]) -> None:
         if self._core.is_leader:
@@ -103,7 +105,7 @@ class Election:
         if member not in self._journal.members.voters or self._core.is_leader:
             return
         self._promises.add(member)
-        if len(self._promises) >= self._journal.members.quorum:
+        if len(self._promises.intersection(self._journal.members.voters)) >= self._journal.members.quorum:
             self._backed_in = self._core.term
             self._core.campaign()
 

@@ -6,6 +6,7 @@ from lxdnode.raft.transaction import LEVEL, Members, encode, pack
 from tests.harness.changes import member_put, raise_counter, transaction
 from tests.harness.lone import Lone
 from tests.harness.simulation import World
+from tests.harness.turnover import put_member
 
 
 @pytest.mark.parametrize(("voters", "learners"), [((1, 2, 3), ()), ((2, 3, 4), (1,))])
@@ -63,11 +64,7 @@ def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
 
 def test_who_has_lost_its_vote_leads_until_the_last_voter_knows_of_it() -> None:
     """That one led, and a power cut took the entry from its disk: it cannot be elected by who has the entry."""
-    lone = Lone(voters=(1, 2))
-    change = transaction(lone.driver.state, 2, writes=(member_put(1, voter=False),))
-    lone.append(2, 2, [(pack([encode(change)], LEVEL, Members((2,), (1,))), 3, 3)], term=3)
-    lone.outbox.clear()
-    lone.wait(2)
+    lone = _demoted((2,))
     assert lone.sent("prevote", to=2)
     lone.hear(2, "prevote_ok", asked=lone.driver.core.term)
     lone.hear(2, "response_vote")
@@ -88,3 +85,44 @@ def test_a_question_of_a_former_process_is_not_answered_to_the_next() -> None:
     for member in (2, 3):
         lone.acknowledge(member, lone.driver.journal.last, round=lone.driver.core.round)
     assert lone.sent("barrier_ok", to=2) == []
+
+
+def test_three_of_four_voters_elect_when_only_who_loses_its_vote_has_heard_of_that() -> None:
+    """The other two need its vote, and do not get it, since its log is longer."""
+    world = World(seed=1)
+    leader = world.lead(4)
+    world.run(1)
+    demoted, other, third = (member for member in world.members.values() if member is not leader)
+    for deaf in (other, third):
+        world.cut_one_way(leader.number, deaf.number)
+    put_member(leader, demoted.number, "member", voter=False)
+    assert world.run(1, lambda: demoted.number not in demoted.running.journal.members.voters)
+    world.kill(leader.number)
+    world.heal()
+    world.commit(other.number, raise_counter(other.running.state, other.number, "after"))
+    assert world.leader() not in (None, demoted)
+    world.settle()
+
+
+def _demoted(voters: tuple[int, ...]) -> Lone:
+    """Member 1 has the entry that leaves `voters` alone with a vote, and has heard nothing since."""
+    lone = Lone(voters=(1, *voters))
+    change = transaction(lone.driver.state, 2, writes=(member_put(1, voter=False),))
+    lone.append(2, 2, [(pack([encode(change)], LEVEL, Members(voters, (1,))), 3, 3)], term=3)
+    lone.wait(2)
+    return lone
+
+
+def test_who_has_lost_its_vote_needs_a_majority_of_the_others() -> None:
+    assert not _demoted((2, 3)).sent("prevote")  # the library would be content with one of them
+    lone = _demoted((2, 3, 4))
+    for member in (2, 3):
+        assert not lone.sent("request_vote")
+        lone.hear(member, "prevote_ok", asked=lone.driver.core.term)
+    for member in (2, 3):
+        assert not lone.driver.core.is_leader
+        lone.hear(member, "response_vote")
+    for member in (2, 3):
+        assert not lone.driver.core.established
+        lone.acknowledge(member, lone.driver.journal.last)
+    assert lone.driver.core.established
