@@ -11,8 +11,10 @@ from lxdnode.raft.state import State
 
 HEARING = 0.5  # seconds after its start in which a member follows nobody before all others have spoken
 ALONE = 3.0  # and before a majority has
-_DECISIVE = frozenset({"append_entries", "snapshot", "removed"})
-"""What changes documents, or parts a member from the others."""
+_DECISIVE = frozenset(
+    {"append_entries", "snapshot", "removed", "request_vote", "response_vote", "next_node_idx", "stale"}
+)
+"""What changes documents or the term, or parts a member from the others."""
 
 
 class Removals:

@@ -57,8 +57,8 @@ def test_nothing_of_what_a_removed_member_says_is_heard() -> None:
     assert len(lone.sent("removed", to=4)) == told + 1
 
 
-def _come_back_to_a_removed_member(voters: int, off: Collection[str] = ()) -> None:
-    """One of five was away while another was removed, which is the first that it meets, and tells it of a new entry."""
+def _meet_a_removed_member(voters: int, off: Collection[str] = ()) -> tuple[World, int, int]:
+    """One of five was away while another was removed, which is the first that it meets. Gives the numbers of both."""
     world = World(seed=1, off=off)
     world.slow_disk = 0.0
     world.found(5, voters)
@@ -73,8 +73,15 @@ def _come_back_to_a_removed_member(voters: int, off: Collection[str] = ()) -> No
         commit_member(world, gone, phase=phase)
     world.kill(gone)
     world.start(away)
-    driver = world.members[away].running
-    driver.link(gone, up=True)
+    world.members[away].running.link(gone, up=True)
+    return world, away, gone
+
+
+def _come_back_to_a_removed_member(voters: int, off: Collection[str] = ()) -> None:
+    """The removed one tells of a new entry."""
+    world, away, gone = _meet_a_removed_member(voters, off)
+    driver, leader = world.members[away].running, world.leader()
+    assert leader is not None
     key = transaction(driver.state, gone, writes=(Put("certificates", "", "thief", b"x"),))
 
     def write() -> None:
@@ -95,6 +102,17 @@ def test_who_was_away_does_not_believe_a_member_that_was_removed_meanwhile(voter
     _come_back_to_a_removed_member(voters)
     with pytest.raises(Broken, match="applies another entry"):
         _come_back_to_a_removed_member(voters, off=("starts_hear_the_others",))
+
+
+@pytest.mark.parametrize("kind", ["stale", "request_vote", "response_vote", "next_node_idx"])
+def test_who_was_away_takes_no_term_from_a_removed_member(kind: str) -> None:
+    """It would pass the term on to all others, and no journal can hold the one after it."""
+    world, away, gone = _meet_a_removed_member(3)
+    forged = {"type": kind, "term": 2**64 - 1, "last_log_term": 0, "last_log_index": 0}
+    world.members[away].running.inbox.append((gone, forged))
+    world.run(5)
+    leader = world.leader()
+    assert leader is not None and leader.running.core.term < 10
 
 
 def test_nobody_is_believed_whom_another_calls_removed() -> None:
