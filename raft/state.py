@@ -195,14 +195,6 @@ def _judge(state: State, index: int, transaction: Transaction) -> Outcome:
     return Committed(index)
 
 
-def was_carried_out(state: State, expired: Transaction) -> bool:
-    """Whether a transaction that is answered Expired now was carried out when it was proposed before. Its documents
-    tell: each that it wrote is another than it expected."""
-    written = {(write.table, write.group, write.name) for write in expired.writes}
-    read = [expect for expect in expired.expects if isinstance(expect, Expect)]
-    return not any(_holds(state, one) for one in read if (one.table, one.group, one.name) in written)
-
-
 def _holds(state: State, expect: Expect | ExpectGroup) -> bool:
     if isinstance(expect, ExpectGroup):
         return state.group_revision(expect.table, expect.group) == expect.revision

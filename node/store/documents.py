@@ -31,7 +31,7 @@ class Name(Record, frozen=True):
 
 
 class Mark(Record, frozen=True):
-    """A document that says all by its key: a reference, or a claim with its `owner`."""
+    """A document that says all by its key: a reference, a receipt, or a claim with its `owner`."""
 
     owner: str = ""
 
@@ -108,6 +108,7 @@ class Table(Generic[R]):
 NAMES = Table("names", Name)
 REFS = Table("refs", Mark)
 CLAIMS = Table("claims", Mark)
+RECEIPTS = Table("receipts", Mark)
 
 
 def names_group(kind: str) -> str:

@@ -13,6 +13,7 @@ from lxdnode.node.errors import AlreadyDone, Invalid, NodeError, TooLarge, Unava
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.store.documents import Draft, View
 from lxdnode.node.store.levels import outdated
+from lxdnode.node.store.receipts import Receipts, receipt_index
 from lxdnode.raft.errors import (
     DiskFull,
     LogError,
@@ -25,7 +26,6 @@ from lxdnode.raft.errors import (
 )
 from lxdnode.raft.errors import TooLarge as LogTooLarge
 from lxdnode.raft.log import Log
-from lxdnode.raft.state import was_carried_out
 from lxdnode.raft.transaction import Committed, Conflict, Expired, Outcome, Transaction, born_of, new_id
 
 T = TypeVar("T")
@@ -53,6 +53,7 @@ class Store:
     def __init__(self, log: Log, member: int) -> None:
         self.log = log
         self.member = member
+        self._receipts = Receipts()
 
     def view(self) -> View:
         """A snapshot of what this member has applied; after `await log.barrier()` it is linearizable."""
@@ -156,7 +157,10 @@ class Store:
 
     async def _commit(self, change: Transaction, undo: Undo | None) -> object:
         try:
-            return await (self.log.commit(change) if undo is None else self._find_out(change, undo))
+            if undo is None:
+                return await self.log.commit(change)
+            with self._receipts.added(self.log.state, change) as with_receipt:
+                return await self._find_out(with_receipt, undo)
         except NotProposed as error:
             raise Unavailable(self._no_quorum(error)) from error
         except DiskFull as error:
@@ -186,18 +190,21 @@ class Store:
                 except OutcomeUnknown:
                     may_be_logged = True
                 except LogError:
-                    if known := self.log.state.answer(change.id):
+                    if known := self._known(change):
                         return known
                     if not may_be_logged or self.excluded:
                         raise
                 else:
-                    if may_be_logged and isinstance(outcome, Expired) and was_carried_out(self.log.state, change):
-                        return Committed(outcome.index)
-                    return outcome
+                    return self._known(change) or outcome
                 await trio.sleep(_AGAIN)
         except trio.Cancelled:
             undo.leave()
             raise
+
+    def _known(self, change: Transaction) -> Outcome | None:
+        """What has become of a change with a receipt, by what was applied here."""
+        index = receipt_index(self.log.state, change)
+        return Committed(index) if index else self.log.state.answer(change.id)
 
     @property
     def excluded(self) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from lxdnode.node.store.documents import RECEIPTS
 from lxdnode.raft import recovery
 from tests.harness.daemons import Daemon, processes_of
 from tests.harness.namespaces import run
@@ -83,7 +84,8 @@ def _documents(server: Daemon) -> Iterator[str]:
     """How many documents each table has: names, references and claims among them."""
     state = recovery.read(server.directory / "raft").state
     for table, groups in state.tables.items():
-        yield f"{sum(len(group.documents) for group in groups.values())} documents in {table}"
+        if table != RECEIPTS.name:  # The last ones stay until the next change that has one.
+            yield f"{sum(len(group.documents) for group in groups.values())} documents in {table}"
 
 
 def _files(directory: Path) -> Iterator[str]:

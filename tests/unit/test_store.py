@@ -157,20 +157,42 @@ async def test_work_is_not_taken_back_when_its_change_was_made_and_nobody_says_s
     assert _count(store.view().get(PROFILES, "counter")) == 1
 
 
+@pytest.mark.parametrize("others", [0, 1], ids=["untouched", "changed-by-others"])
 async def test_a_change_that_was_not_made_and_is_too_old_is_made_anew(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: Store, monkeypatch: pytest.MonkeyPatch, others: int
 ) -> None:
     commit = store.log.commit
 
     async def lose_once(transaction: Transaction, timeout: float = 5.0) -> Outcome:
         monkeypatch.setattr(store.log, "commit", commit)
+        for _ in range(others):
+            await _raise(store)
         for _ in range(KEPT + 1):
             await store.transact(lambda draft: draft.event("a", "b"), author="test", request="others")
         raise OutcomeUnknown(transaction.id)
 
     monkeypatch.setattr(store.log, "commit", lose_once)
     assert await _work(store) == []
-    assert _count(store.view().get(PROFILES, "counter")) == 1
+    assert _count(store.view().get(PROFILES, "counter")) == others + 1
+
+
+async def test_a_change_that_was_made_and_forgotten_is_not_made_again_when_others_have_undone_it(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = store.log.commit
+
+    async def lost_once(transaction: Transaction, timeout: float = 5.0) -> Outcome:
+        await commit(transaction, timeout)
+        monkeypatch.setattr(store.log, "commit", commit)
+        for _ in range(KEPT + 1):
+            await store.transact(lambda draft: draft.delete(PROFILES, "counter"), author="", request="", undo=Undo())
+        raise OutcomeUnknown(transaction.id)
+
+    monkeypatch.setattr(store.log, "commit", lost_once)
+    await _raise(store, undo=Undo())
+    assert store.view().get(PROFILES, "counter") is None
+    await _raise(store, undo=Undo())
+    assert len(store.log.state.group("receipts", "1")) == 1
 
 
 async def test_work_for_a_change_that_was_refused_is_taken_back(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
