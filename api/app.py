@@ -151,6 +151,7 @@ class App(QuartTrio):
         """Runs a handler: trust first, then the method, then a slot, then the handler (spec/rest.md 1.1)."""
         scope = cast(dict[str, Any], request.scope)
         call, begun, why = self.call(scope, arguments), trio.current_time(), ""
+        scope["lxdnode.body"].is_welcome = partial(self.node.trust.may_send, call.caller)
         try:
             if route.method != ANY and (refused := await self._refused(route, call)):
                 return refused

@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from lxdnode.api.access import Slot
-from lxdnode.node.errors import Invalid, NodeError, NotFound, PreconditionFailed, TooLarge
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed, TooLarge
 from lxdnode.node.members.callers import Caller
 from lxdnode.node.members.rules import targeted
 from lxdnode.node.parts import Parts
@@ -57,6 +57,8 @@ class Body:
         self._ended = False
         self.slot: Slot | None = None
         """The request's slot: it is left while the client is waited for."""
+        self.is_welcome: Callable[[], bool] = lambda: True
+        """Asked for each part: a client can hold its body back until nobody trusts it any more."""
         self.started = False
         """Whether bytes were handed out as a stream: such a request cannot be repeated elsewhere."""
 
@@ -74,7 +76,8 @@ class Body:
         return self
 
     async def __anext__(self) -> bytes:
-        """The next chunk as it arrives, at most 256 KiB. ClientGone when the body ends early.
+        """The next chunk as it arrives, at most 256 KiB. ClientGone when the body ends early, Forbidden when the trust
+        in its client has ended.
 
         Not a generator: one that is left in the middle would have to be closed by each who does."""
         if self._kept is not None and not self.started:
@@ -85,6 +88,8 @@ class Body:
             message = await self._pull()
             if message["type"] != "http.request":
                 raise ClientGone("the connection was closed before the body was complete")
+            if not self.is_welcome():
+                raise Forbidden
             self._ended = not message["more_body"]
             if message["body"]:
                 data: bytes = message["body"]

@@ -23,6 +23,7 @@ from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.store import Store
 from lxdnode.node.wire import web
 from lxdnode.node.wire.proxies import Proxies
+from lxdnode.raft.membership import is_removed
 
 NOTIFIER = "lxd-cluster-notifier"
 _PROTOCOL = "bakery-protocol-version"
@@ -148,12 +149,22 @@ class Trust:
     def lasts(self, caller: Caller) -> bool:
         """Whether who was trusted when a websocket, or its operation, began still is. The end of the time of a login or
         a certificate ends no session: it would end the shell of who works for long."""
+        if self._is_of_removed_member(caller):  # It may have named any author.
+            return False
         kind, _, name = caller.author.partition(":")
         if kind == "certificate":
             return self._store.view().get(CERTIFICATES, name) is not None
         if kind == "login":
             return caller.login == self._logins.revision
         return kind != "member" or self.member_of(caller.peer.fingerprint) != 0
+
+    def may_send(self, caller: Caller) -> bool:
+        """Whether more of the body of a request is taken. A member that passes one on judges its client itself: this
+        one may not know that client yet."""
+        return self.lasts(caller) if caller.member is None else not self._is_of_removed_member(caller)
+
+    def _is_of_removed_member(self, caller: Caller) -> bool:
+        return caller.member is not None and is_removed(self._store.log.state, caller.member)
 
     def member_of(self, fingerprint: str) -> int:
         """The number of the member that owns a key, joining ones included; 0 for any other, and for one that was

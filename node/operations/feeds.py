@@ -21,6 +21,7 @@ from lxdnode.node.operations.operations import SUCCESS, lost, parse_id
 from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.store import Store
 from lxdnode.raft.log import Log
+from lxdnode.raft.membership import is_removed
 
 logger = structlog.get_logger(__name__)
 
@@ -144,6 +145,7 @@ class Feeds:
         stream: Any = await self._peers.connect(number)
         try:
             async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._end_at_removal, number, nursery.cancel_scope)
                 socket = await wrap_client_stream(nursery, stream, "lxd-node", f"/1.0/events?type={_TYPES}")
                 await self._make_good(number, feed)
                 feed.live.set()
@@ -152,6 +154,13 @@ class Feeds:
                     self._pass_on(number, feed, msgspec.json.decode(await socket.get_message(), type=_Message))
         finally:
             await trio.aclose_forcefully(stream)
+
+    async def _end_at_removal(self, number: int, scope: trio.CancelScope) -> None:
+        """One that was removed need not hang up, and is believed no more."""
+        async with self._store.log.watch(MEMBERS.name) as changes:
+            while not is_removed(self._store.log.state, number):
+                await anext(changes)
+        scope.cancel()
 
     def _pass_on(self, number: int, feed: _Feed, message: _Message) -> None:
         if message.type == "operation":

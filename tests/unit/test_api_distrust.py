@@ -1,0 +1,65 @@
+"""What somebody has begun while trusted does not outlast the trust."""
+
+from base64 import b64encode
+from pathlib import Path
+
+import h11
+import msgspec
+import pytest
+from quart.wrappers import Response
+
+from lxdnode.api.access import AUTHOR
+from lxdnode.api.request import Call
+from lxdnode.api.responses import sync
+from lxdnode.api.route import route
+from lxdnode.node.members import rules
+from lxdnode.node.wire.keypair import KeyPair, make
+from tests.harness.api import Site, cluster, routes_of
+from tests.harness.logs import within
+
+
+def _certificate(pair: KeyPair) -> bytes:
+    return msgspec.json.encode({"type": "client", "certificate": b64encode(pair.der).decode()})
+
+
+async def _remove(site: Site, name: str) -> None:
+    await site.node.store.transact(lambda draft: rules.remove(draft, rules.named(draft, name)), author="", request="")
+
+
+@pytest.mark.parametrize("who", ["client", "member"])
+async def test_a_body_that_was_held_back_until_the_trust_ended_is_refused(tmp_path: Path, who: str) -> None:
+    async with cluster(tmp_path, 2) as (site, other):
+        pair, body = make(), _certificate(make())
+        await site.ask("POST", "/1.0/certificates", _certificate(pair))
+        client = await site.dial(pair if who == "client" else other.node.own)
+        headers = {"host": "l", "content-length": str(len(body)), "expect": "100-continue", AUTHOR: "unix:0"}
+        await client.send(h11.Request(method="POST", target="/1.0/certificates", headers=list(headers.items())))
+        assert (await client.next()).status_code == 100
+        await site.ask("DELETE", f"/1.0/certificates/{pair.fingerprint}")
+        await _remove(site, "m2")
+        await client.send(h11.Data(data=body), h11.EndOfMessage())
+        assert (await client.answer()).status == 403
+        assert (await site.ask("GET", "/1.0/certificates")).metadata == []
+
+
+async def test_a_secret_that_a_member_got_in_the_name_of_another_ends_with_the_member(tmp_path: Path) -> None:
+    @route("POST", "/token")
+    async def lend(call: Call) -> Response:
+        return sync(call.node.operations.create(kind="token", description="", author="", caller=call.caller).id)
+
+    async with cluster(tmp_path, 2, routes_of(lend=lend)) as (site, other):
+        client = await site.dial(other.node.own)
+        await client.ask("POST", "/token", headers={AUTHOR: "unix:0"})
+        assert site.node.operations.tokens()
+        await _remove(site, "m2")
+        await within(5, lambda: not site.node.operations.tokens())
+
+
+async def test_the_events_of_a_removed_member_are_not_listened_to(tmp_path: Path) -> None:
+    """Clients would get what it makes up, and what is no event ends the daemon."""
+    async with cluster(tmp_path, 2) as (site, other):
+        with site.parts.events.listen(frozenset({"operation"}), False):
+            await site.parts.feeds.until_ready(2)
+            assert other.server.busy
+            await _remove(site, "m2")
+            await within(5, lambda: not other.server.busy)
