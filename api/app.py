@@ -73,7 +73,7 @@ class HTTPRequest(TrioASGIHTTPConnection):
                 looking = scope["method"] == "GET"
                 if looking and not scope["lxdnode.body"].is_empty:
                     # Ansible sends a body with each request. Only one task at a time can read the connection.
-                    await response.call.body()
+                    await response.call.body(response.call.limit)
                 if await (app.while_connected(relaying, receive) if looking else relaying()) is not False:
                     return None
             except NodeError as error:

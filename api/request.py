@@ -279,10 +279,14 @@ class Call:
         """The slot of this request, which it leaves while it waits for its body."""
         self._body.slot = slot
 
+    @property
+    def limit(self) -> int:
+        """Bytes of a body of this caller that are kept in memory."""
+        return JSON_LIMIT if self.caller.trusted else GUEST_LIMIT
+
     async def json(self, kind: type[T]) -> T:
         """The JSON body as `kind` (a msgspec Struct, as a rule). Invalid with the parser's words; TooLarge."""
-        limit = JSON_LIMIT if self.caller.trusted else GUEST_LIMIT
-        return await decode(await self._body.read(limit), kind)
+        return await decode(await self._body.read(self.limit), kind)
 
     async def body(self, limit: int = JSON_LIMIT) -> bytes:
         """The whole body, of at most `limit` bytes. TooLarge above it."""

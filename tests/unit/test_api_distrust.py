@@ -56,7 +56,7 @@ async def test_a_secret_that_a_member_got_in_the_name_of_another_ends_with_the_m
 
 
 async def test_the_events_of_a_removed_member_are_not_listened_to(tmp_path: Path) -> None:
-    """Clients would get what it makes up, and what is no event ends the daemon."""
+    """Clients would get what it makes up."""
     async with cluster(tmp_path, 2) as (site, other):
         with site.parts.events.listen(frozenset({"operation"}), False):
             await site.parts.feeds.until_ready(2)

@@ -347,3 +347,16 @@ async def test_a_member_that_is_not_heard_any_more_is_given_up(tmp_path: Path, m
             answer = await a.ask("POST", "/box/sink", b"x")
         assert answer.status == 503
         assert "Look whether it was done" in answer.json["error"]
+
+
+async def test_no_large_body_of_a_stranger_is_kept_for_another_member(tmp_path: Path) -> None:
+    """Hundreds can ask at once for a public image that another member has."""
+
+    @route("GET", "/public", guest=True)
+    async def show_public(call: Call) -> Response:
+        return await show_box(call)
+
+    async with cluster(tmp_path, 2, routes_of(a=show_public)) as (a, _):
+        stranger = await a.dial()
+        assert (await stranger.ask("GET", "/public", b"{}")).status == 200
+        assert (await stranger.ask("GET", "/public", bytes(100_000))).status == 413
