@@ -245,6 +245,11 @@ class Driver(ABC):
     async def delete_volume(self, volume: Volume) -> None:
         """Removes a volume; nothing when there is none."""
 
+    async def delete_volumes(self, volumes: Sequence[Volume]) -> None:
+        """The same for several. Any of them may be left when it fails."""
+        for volume in volumes:
+            await self.delete_volume(volume)
+
     @abstractmethod
     async def rename_volume(self, volume: Volume, name: str) -> None:
         """Gives a volume another name."""

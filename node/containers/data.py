@@ -67,7 +67,8 @@ class Data:
         for snapshot in snapshots:
             await self._storage.snapshots.check_free(container.pool, found.name, snapshot)
         self._node.notes.put(VOLUMES, found.id, VolumeWork("create", container.pool, found.name, snapshots=snapshots))
-        await trio.to_thread.run_sync(self._runner.paths(found.name).forget_logs)
+        if (paths := self._runner.paths(found.name)).logs.exists():
+            await trio.to_thread.run_sync(paths.forget_logs)
         async with Undo() as undo:
             undo.add("remove the intent", self.forget_intent, found.id)
             undo.add(f"remove {volume}", self.remove, container, snapshots)
@@ -139,9 +140,7 @@ class Data:
     async def remove(self, container: Container, snapshots: Iterable[str] = ()) -> None:
         """Removes what a container has on this host, with the snapshots of these names, but its logs, which stay for a
         while."""
-        for snapshot in snapshots:
-            await self._storage.snapshots.delete(container.pool, container.name, snapshot)
-        await self._storage.delete_container(container.pool, container.name)
+        await self._storage.delete_container(container.pool, container.name, snapshots)
         await trio.to_thread.run_sync(self._runner.forget, container.name)
 
     async def take(self, container: Container, snapshots: Iterable[str]) -> None:
@@ -182,9 +181,7 @@ class Data:
 
     async def leave_pool(self, pool: str, name: str, snapshots: Iterable[str], container: Container) -> None:
         """Removes what a container has, or had under a former `name`, in a pool in which it is not."""
-        for snapshot in snapshots:
-            await self._storage.snapshots.delete(pool, name, snapshot)
-        await self._storage.delete_container(pool, name)
+        await self._storage.delete_container(pool, name, snapshots)
         self._storage.link(container.name, self._storage.container_path(container.pool, container.name))
         self._storage.snapshots.link(container.pool, container.name)
 

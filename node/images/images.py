@@ -260,6 +260,8 @@ class Images:
 
     async def note_use(self, fingerprint: str) -> None:
         """Records that a container was made of an image."""
+        if rules.is_use_noted(self._node.store.view(), fingerprint):
+            return  # A transaction without a write would still ask the other members.
         await self._write(
             f"member:{self._node.member}",
             f"use image {fingerprint[:12]}",

@@ -138,10 +138,14 @@ def keep(draft: Draft, fingerprint: str, wanted: Image, server: str) -> None:
         )
 
 
+def is_use_noted(view: View, fingerprint: str) -> bool:
+    """Whether the last use of an image that is recorded is as good as one of now."""
+    return time.time() - (view.get(USES, fingerprint) or Use()).last_used_at < _USE_STEP
+
+
 def note_use(draft: Draft, fingerprint: str) -> None:
     """Records that a container was made of an image now."""
-    known = draft.get(USES, fingerprint) or Use()
-    if time.time() - known.last_used_at >= _USE_STEP and draft.get(IMAGES, fingerprint) is not None:
+    if not is_use_noted(draft, fingerprint) and draft.get(IMAGES, fingerprint) is not None:
         draft.put(USES, fingerprint, Use(last_used_at=time.time()))
 
 

@@ -233,9 +233,10 @@ class Storage(Pools):
         await self.streams.finish()
         await self.volumes.finish()
 
-    async def delete_container(self, pool: str, name: str) -> None:
-        """Removes the root volume of a container; nothing when there is none."""
-        await self.driver(pool).delete_volume(Volume(Kind.CONTAINER, name))
+    async def delete_container(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
+        """Removes the root volumes of a container and of some snapshots; nothing where there is none."""
+        await self.driver(pool).delete_volumes(volumes_of(name, snapshots))
+        self.snapshots.link(pool, name)
         self.unlink(name)
 
     async def rename_container(self, pool: str, name: str, new: str) -> None:

@@ -4,6 +4,7 @@ Owns where the directory is and that nothing foreign is taken into use or remove
 directory does not have."""
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import ClassVar
 
@@ -26,6 +27,9 @@ from lxdnode.drivers.storage.base import (
 )
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.undo import Undo
+
+_AT_A_TIME = 4
+"""How many volumes are removed together: each waits for the disk most of the time."""
 
 
 class Dir(Driver):
@@ -156,10 +160,26 @@ class Dir(Driver):
         await tree.sync(self.path(volume))
 
     async def delete_volume(self, volume: Volume) -> None:
-        path = self.path(volume)
-        await self._remove(path)
-        if path.parent.is_dir():
-            await self._leave(volume)
+        await self.delete_volumes([volume])
+
+    async def delete_volumes(self, volumes: Sequence[Volume]) -> None:
+        limiter, failures = trio.CapacityLimiter(_AT_A_TIME), list[Exception]()
+
+        async def remove(volume: Volume) -> None:
+            try:
+                async with limiter:
+                    await self._remove(self.path(volume))
+            except (DriverError, OSError) as error:
+                failures.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for volume in volumes:
+                nursery.start_soon(remove, volume)
+        if failures:
+            raise failures[0]
+        for folder, volume in {self.path(volume).parent: volume for volume in volumes}.items():
+            if folder.is_dir():
+                await self._leave(volume)
 
     async def _leave(self, volume: Volume) -> None:
         """After a volume has gone from its place. The directory of a container's snapshots goes with the last one."""
