@@ -125,7 +125,11 @@ async def _write(call: Call, here: Expanded, path: str, attributes: Attributes, 
 
     def begin(root: Root) -> int:
         descriptor = root.create(path, attributes, append)
-        _write_all(descriptor, first)
+        try:
+            _write_all(descriptor, first)
+        except OSError:
+            os.close(descriptor)
+            raise
         return descriptor
 
     descriptor = await _in_root(call, here, begin)

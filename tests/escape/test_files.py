@@ -148,3 +148,12 @@ def test_what_root_inside_may_not_read_is_not_read_for_it(guest: Guest, outside:
     for name in ("secret", "closed/open"):
         with pytest.raises(ApiError, match="Permission denied"):
             guest.server.get(f"{guest.url}/files?path=/root/keys/{name}")
+
+
+def test_a_file_without_room_does_not_stay_open(guest: Guest) -> None:
+    """The daemon kept it, and its file system, for as long as it ran."""
+    guest.power("start")
+    assert guest.run("mount -t tmpfs -o size=4k none /mnt") == (0, "")
+    with pytest.raises(ApiError, match="No space left"):
+        guest.server.ask("POST", f"{guest.url}/files?path=/mnt/file", bytes(100_000), {})
+    assert guest.run("umount /mnt") == (0, "")
