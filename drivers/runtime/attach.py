@@ -12,6 +12,7 @@ from typing import Self
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.cgroup import Groups
+from lxdnode.drivers.runtime.process import Process
 from lxdnode.drivers.runtime.spawning import Channel, Spawner
 
 _LEAF = ".lxc"
@@ -65,6 +66,7 @@ async def attach(
     command: Sequence[str],
     streams: tuple[int, int, int],
     *,
+    init: Process,
     groups: Groups,
     configuration: Path,
     environment: Mapping[str, str],
@@ -72,18 +74,22 @@ async def attach(
     user: int = 0,
     group: int = 0,
 ) -> Command:
-    """Starts `command` in the container `name` (below the LXC path `directory`), in its control `groups`, with exactly
-    that environment, and `streams` as its standard input, output and error. `user` and `group` are ids inside. Its
-    resource limits are those of the file `configuration`, which the container was started with.
+    """Starts `command` in the container `name` (below the LXC path `directory`), in the namespaces of its `init` and
+    its control `groups`, with exactly that environment, and `streams` as its standard input, output and error. `user`
+    and `group` are ids inside. Its resource limits are those of the file `configuration`, which the container was
+    started with.
 
     Streams that are one terminal become the command's controlling one. DriverError when it cannot be started; a
     command that does not exist ends with 127."""
+    if not init.alive:  # Its number, and the socket by which liblxc finds it, may be anybody's by now.
+        raise DriverError(f"No command can be started in {name}: it has stopped")
     try:
         channel, pid = await spawner.open(
             "attach",
             *streams,
             path=str(directory),
             name=name,
+            init=init.pid,
             tasks=[f"{group}/tasks" for group in groups.first_version],
             leaf=groups.second_version and f"{groups.second_version}/{_LEAF}",
             configuration=str(configuration),

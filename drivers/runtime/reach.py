@@ -5,8 +5,10 @@ Owns the threads that wait for them, a few for each container, so that one canno
 daemon; refuses to open anything (`files.py` does)."""
 
 import os
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
+from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 import trio
@@ -36,14 +38,34 @@ async def reach(container: Hashable, work: Callable[..., T], *arguments: object)
     raise DriverError(f"The container has not answered in {_PATIENCE:g} seconds")
 
 
+async def open_files(container: Hashable, work: Callable[[], Sequence[int]]) -> Sequence[int]:
+    """As `reach`, for `work` that returns new descriptors. They are closed when nobody waits for them any more."""
+    opened: Future[Sequence[int]] = Future()
+
+    def hand_over() -> None:
+        descriptors = work()
+        try:
+            opened.set_result(descriptors)
+        except InvalidStateError:  # It was cancelled.
+            _close_all(descriptors)
+
+    try:
+        await reach(container, hand_over)
+    except BaseException:
+        if not opened.cancel():
+            await close(container, *opened.result())
+        raise
+    return opened.result()
+
+
 async def close(container: Hashable, *descriptors: int) -> None:
     """Closes files, pipes or terminals that it has a hand in, see `let_go`."""
+    await let_go(container, partial(_close_all, descriptors))
 
-    def work() -> None:
-        for descriptor in descriptors:
-            os.close(descriptor)
 
-    await let_go(container, work)
+def _close_all(descriptors: Sequence[int]) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)
 
 
 async def let_go(container: Hashable, work: Callable[[], None]) -> None:

@@ -42,6 +42,8 @@ PATIENCE = 5
 _TAKEN, _WAITS, _GONE = b"t", b"w", b"g"
 _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_CHILD_SUBREAPER = 1, 4, 36
 _CLONE3, _CLONE_INTO_CGROUP = 435, 1 << 33
+_NAMESPACES = ("user", "mnt", "pid", "net", "ipc", "uts", "cgroup")
+_NOT_RUN = 126
 _libc = ctypes.CDLL(None)
 
 
@@ -113,7 +115,17 @@ def _serve(descriptors: Sequence[int]) -> bool:
         answer("error", f"{type(error).__name__}: {error}")
         return False
     channel.close()
-    return bool(request["action"] == "attach")
+    return request["action"] == "attach" and not _has_children()
+
+
+def _has_children() -> bool:
+    """A command can leave us some (CLONE_PARENT). Its container cannot end until they are reaped, which the host's init
+    does once we have ended."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
 
 
 def _container(request: Request) -> Any:
@@ -212,7 +224,7 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
     stdin, stdout, stderr = descriptors
     pid: int = container.attach(
         _become,
-        request,
+        request | _destination(request["init"]),
         stdin=stdin,
         stdout=stdout,
         stderr=stderr,
@@ -228,9 +240,28 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
     return pid
 
 
+def _destination(init: int) -> Request:
+    """The namespaces of an init, and the host's /proc, by which `_become` sees whether it is in them.
+
+    liblxc leaves out each one that it does not find, and init shows none of mounts and network once its first thread
+    has ended. The command would have those of the host, among processes of the container that can seize it."""
+    proc = os.open("/proc", os.O_PATH | os.O_CLOEXEC)
+    try:
+        return {"proc": proc, "namespaces": _namespaces(proc, init)}
+    except FileNotFoundError:
+        raise ChildProcessError("its init has ended, or the first thread of that has") from None
+
+
+def _namespaces(proc: int, process: int | str) -> list[str]:
+    return [os.readlink(f"{process}/ns/{kind}", dir_fd=proc) for kind in _NAMESPACES]
+
+
 def _become(request: Request) -> int:
     """Becomes the command, in its directory. liblxc would enter that as the host's root, who is let into more than the
     container's, and a link can lead there (/root). It could also lead to a descriptor (/proc/self/fd): none is open."""
+    if _namespaces(request["proc"], "self") != request["namespaces"]:
+        os.write(2, b"The command is not run: the container's init has just left its namespaces\n")
+        return _NOT_RUN
     os.closerange(3, 2**31 - 1)
     _libc.chdir(os.fsencode(request["directory"]))  # Where it cannot, it stays in `/`, as with LXD.
     status: int = lxc.attach_run_command((request["command"][0], request["command"]))

@@ -95,6 +95,7 @@ class RuntimeHost:
             name,
             command,
             streams,
+            init=self._started[name].init,
             groups=self._started[name].groups,
             configuration=self.directory / f"{name}.conf",
             environment=environment or {},

@@ -9,6 +9,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.idmap import host_range
 from lxdnode.drivers.runtime import state
+from lxdnode.drivers.runtime.attach import attach
 from lxdnode.drivers.runtime.terminal import open_terminal, resize
 
 from .conftest import RuntimeHost, within
@@ -29,6 +30,22 @@ from .conftest import RuntimeHost, within
 async def test_exit_statuses_are_a_shells(runtime: RuntimeHost, command: tuple[str, ...], status: int) -> None:
     await runtime.start(runtime.configure())
     assert (await runtime.run("c1", *command))[0] == status
+
+
+async def test_a_command_that_has_not_the_namespaces_of_init_does_not_run(runtime: RuntimeHost) -> None:
+    """Init can lose them between our look and liblxc's. Here we look at another one."""
+    one, other = [await runtime.start(runtime.configure(name)) for name in ("c1", "c2")]
+    null = os.open(os.devnull, os.O_RDWR)
+    command = await attach(
+        *(runtime.containers.spawner, runtime.containers.directory, "c1", ["true"], (null, null, null)),
+        init=other.init,
+        groups=one.groups,
+        configuration=runtime.directory / "c1.conf",
+        environment={},
+    )
+    os.close(null)
+    with command:
+        assert await command.wait() == 126
 
 
 async def test_a_command_gets_the_environment_given_and_nothing_else(runtime: RuntimeHost) -> None:

@@ -64,3 +64,19 @@ async def test_what_is_closed_while_all_threads_are_held_is_closed_later(monkeyp
     finally:
         answer.set()
     await until(lambda: not is_open(reading) and not is_open(writing))
+
+
+async def test_a_terminal_is_closed_whose_client_left_while_it_was_opened() -> None:
+    answer, ends = Event(), list[int]()
+
+    def open_slowly() -> list[int]:
+        ends.extend(os.openpty())
+        assert answer.wait(10)
+        return ends
+
+    async with trio.open_nursery() as client:
+        client.start_soon(reach.open_files, "c1", open_slowly)
+        await until(lambda: bool(ends))
+        client.cancel_scope.cancel()
+    answer.set()
+    await until(lambda: not any(map(is_open, ends)))

@@ -16,7 +16,7 @@ import trio
 from lxdnode.drivers.host.idmap import of_container, to_host
 from lxdnode.drivers.runtime.attach import Command, attach
 from lxdnode.drivers.runtime.pipes import End
-from lxdnode.drivers.runtime.reach import close, reach
+from lxdnode.drivers.runtime.reach import close, open_files, reach
 from lxdnode.drivers.runtime.terminal import open_terminal, resize
 from lxdnode.node.containers.records import Expanded
 from lxdnode.node.containers.running.runner import Runner
@@ -113,8 +113,7 @@ class Execution:
 
     async def _run_in_terminal(self, sockets: Sockets) -> int:
         (socket,) = await sockets.join("0")
-        pid = self._running.init.pid
-        master, slave = await reach(self._threads, self._open_terminal, pid)
+        master, slave = await open_files(self._threads, self._open_terminal)
         async with End(self._threads, master) as terminal:
             with await self._attach((slave, slave, slave)) as command:
                 async with trio.open_nursery() as helpers:
@@ -130,8 +129,9 @@ class Execution:
             await socket.close()
         return status
 
-    def _open_terminal(self, pid: int) -> tuple[int, int]:
+    def _open_terminal(self) -> tuple[int, int]:
         """Both ends of one with the size that was asked for."""
+        pid = self._running.init.pid
         master, slave = open_terminal(pid, *to_host(of_container(pid), 0, 0))
         resize(master, self._wanted.width, self._wanted.height)
         return master, slave
@@ -170,6 +170,7 @@ class Execution:
                 self._found.name,
                 self._wanted.command,
                 (stdin, stdout, stderr),
+                init=self._running.init,
                 groups=self._running.groups,
                 configuration=self._runner.paths(self._found.name).configuration,
                 environment=variables,
