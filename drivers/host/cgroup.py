@@ -1,6 +1,6 @@
-"""The control groups of this host: which controller is mounted where, and the files of one process's groups.
+"""The control groups of this host: which controller is mounted where, and the files of a container's groups.
 
-Owns the difference between version 1 and 2; refuses to compute a path (it is read from /proc/PID/cgroup) and to
+Owns the difference between version 1 and 2; refuses to compute a path (liblxc's monitor has them open) and to
 know what a limit means (`limits.py` does)."""
 
 import errno
@@ -100,22 +100,36 @@ def freezing(layout: Layout, name: str) -> tuple[Path, str]:
 
 
 class Groups:
-    """The control groups of a container, by the paths that the kernel gives for its init: read once, as they stay.
+    """The control groups of a container: those that its monitor has open, and whose names start with `prefix`. OSError
+    when it has none.
 
-    Their names start with `prefix`; an init such as systemd moves itself into a group below them."""
+    Rejected: /proc/PID/cgroup of init. For one that is ending, which root inside can have last for ever, version 1
+    names the groups of the whole host."""
 
-    def __init__(self, layout: Layout, pid: int, prefix: str) -> None:
+    def __init__(self, layout: Layout, monitor: int, prefix: str) -> None:
         self._remembered: dict[tuple[str, str], int] = {}
+        self._awaited: set[tuple[str, str]] = set()
         self._layout = layout
-        self._paths = dict(_paths(layout, pid, prefix))
+        self._paths = dict(_paths(layout, monitor, prefix))
+        if not self._paths:
+            raise FileNotFoundError(errno.ENOENT, f"Process {monitor} has no control groups of a container open")
 
     def remember(self) -> None:
         """Keeps some files open as long as this lives, so that the kernel remembers their names. Root inside sees the
-        directory, and can hold up for ever whoever looks for a name there that is not remembered. Blocks."""
-        for one in ((controller, file) for controller, files in _REMEMBERED.items() for file in files):
+        directory, and can hold up for ever whoever looks for a name there that is not remembered. Blocks; meanwhile
+        those that are not open yet are neither read nor written."""
+        wanted = [(controller, file) for controller, files in _REMEMBERED.items() for file in files]
+        self._awaited.update(wanted)
+        for one in wanted:
             if (path := self.path(*one)) is not None:
-                with suppress(FileNotFoundError):  # Each version has some of them, and a kernel may lack some.
+                with suppress(OSError):  # Each version has some of them, and all go with the container.
                     self._remembered[one] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            self._awaited.remove(one)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether `remember` is still at work."""
+        return bool(self._awaited)
 
     def __del__(self) -> None:
         for descriptor in self._remembered.values():
@@ -153,7 +167,7 @@ class Groups:
     def read(self, controller: str, file: str) -> str | None:
         """The text of a file, stripped; None when there is none."""
         group = self._paths.get(controller)
-        if group is None:
+        if group is None or (controller, file) in self._awaited:
             return None
         try:
             if (known := self._remembered.get((controller, file))) is not None:
@@ -169,6 +183,8 @@ class Groups:
             path = self.path(setting.controller, setting.file)
             if path is None:
                 continue
+            if (setting.controller, setting.file) in self._awaited:
+                raise DriverError(f"Failed to set {setting.file}: the container's control groups have not answered yet")
             try:
                 _write(path, setting.value)
             except OSError as error:
@@ -221,17 +237,14 @@ def _write(path: Path, value: str) -> None:
         os.close(file)
 
 
-def _paths(layout: Layout, pid: int, prefix: str) -> Iterable[tuple[str, Path]]:
-    # What follows our own group's name is the container's to choose, any bytes but a zero.
-    for line in os.fsdecode(Path(f"/proc/{pid}/cgroup").read_bytes()).split("\n")[:-1]:
-        _, controllers, group = line.split(":", 2)
-        below, found, name = group.lstrip("/").partition(prefix)  # Those below may have our names, too.
-        relative = below + found + name.partition("/")[0]
-        if not controllers and layout.unified:
-            yield from ((controller, layout.unified / relative) for controller in ("", *layout.controllers))
-        for controller in controllers.removeprefix("name=").split(","):
-            if controller in layout.hierarchies:
-                yield controller, layout.hierarchies[controller] / relative
+def _paths(layout: Layout, monitor: int, prefix: str) -> Iterable[tuple[str, Path]]:
+    mounts = dict(layout.hierarchies)
+    if layout.unified:
+        mounts |= dict.fromkeys(("", *layout.controllers), layout.unified)
+    for descriptor in Path(f"/proc/{monitor}/fd").iterdir():
+        with suppress(FileNotFoundError):  # It was closed meanwhile.
+            if (group := descriptor.readlink()).name.startswith(prefix):
+                yield from ((controller, group) for controller, mount in mounts.items() if group.is_relative_to(mount))
 
 
 def remove(layout: Layout, names: Iterable[str]) -> None:

@@ -36,6 +36,7 @@ _PACE = 1.0
 _MAPPED = "idmap=container"
 _AT_ONCE = 40
 """Containers that are taken up at the same time, each in a thread."""
+_GROUPS_PAUSE = 0.5
 _FREEZE_PAUSES = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.05)
 
 
@@ -121,6 +122,12 @@ class Running:
             await self.freeze(False)
             raise
         await self.freeze(False)
+
+    async def wait_for_groups(self) -> None:
+        """Returns when its control groups have answered, which as a rule they have. Until then it may be frozen without
+        our knowing."""
+        while self.groups.is_awaited:  # noqa: ASYNC110 - a thread that was left alone has no event
+            await trio.sleep(_GROUPS_PAUSE)
 
     @property
     def frozen(self) -> bool:
@@ -224,28 +231,20 @@ class Runtime:
         return found
 
     async def hold(self, name: str, pid: int, stopped: Path) -> Running | None:
-        """The container whose init has the pid now; None when it has ended, or has to."""
+        """The container whose init has the pid now; None when it has ended."""
         init, number = Process.open(pid), parent(pid)
         if init is None:
             return None
         monitor = Process.open(number) if number else None
-        if monitor is None or not _is_monitor(monitor.pid, name):
-            return None
         try:
-            groups = await reach(name, self._remembered, pid)
-        except DriverError:  # Somebody inside keeps us from them, and nobody could see to it any more.
-            init.signal(signal.SIGKILL)
-            return None
-        except OSError:
-            if init.alive:
-                raise
-            return None  # It has ended meanwhile.
+            if monitor is None or not _is_monitor(monitor.pid, name):
+                return None
+            groups = await trio.to_thread.run_sync(Groups, self.layout, monitor.pid, PAYLOAD)
+        except (FileNotFoundError, ProcessLookupError):
+            return None  # It has ended meanwhile, or is none that a daemon of ours has started.
+        with contextlib.suppress(DriverError):  # The host is slow, or root inside holds it up: it goes on alone.
+            await reach(name, groups.remember)
         return Running(name, init, monitor, groups, stopped)
-
-    def _remembered(self, pid: int) -> Groups:
-        groups = Groups(self.layout, pid, PAYLOAD)
-        groups.remember()
-        return groups
 
 
 @asynccontextmanager

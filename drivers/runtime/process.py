@@ -5,12 +5,15 @@ Owns signals to it and the wait for its end; refuses to reap (none of them is ou
 import os
 import select
 import signal
+import struct
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
 import trio
+
+_AT_UID = 11
 
 
 @dataclass(frozen=True)
@@ -28,11 +31,13 @@ class Process:
             pidfd = os.pidfd_open(pid)
         except (ProcessLookupError, OSError):
             return None
-        found = start_time(pid)
-        if found is None or (started is not None and found != started):
+        fields = stat(pid)
+        if fields is None:
             os.close(pidfd)
             return None
-        return cls(pid, found, pidfd)
+        # Not by its state in /proc: that is a zombie's once the first thread has ended, though others go on.
+        found = cls(pid, int(fields[19]), pidfd)
+        return found if found.alive and started in (None, found.started) else None
 
     @property
     def alive(self) -> bool:
@@ -98,4 +103,12 @@ def _is_of(pid: int, users: Collection[int]) -> bool:
     if Path(f"/proc/{pid}/ns/pid").stat().st_ino != Path("/proc/self/ns/pid").stat().st_ino:
         return False
     status = Path(f"/proc/{pid}/status").read_bytes()
-    return any(b"\nUid:\t%d\t%d\t%d\t%d\n" % (user, user, user, user) in status for user in users)
+    is_theirs = any(b"\nUid:\t%d\t%d\t%d\t%d\n" % (user, user, user, user) in status for user in users)
+    return is_theirs and _started_by(pid) in users
+
+
+def _started_by(pid: int) -> int | None:
+    """The user who ran the program of a process, and so chose its words. A set-user-id program such as sudo takes all
+    ids of root afterwards. The kernel has this note outside of the process's memory."""
+    notes = Path(f"/proc/{pid}/auxv").read_bytes()
+    return next((value for kind, value in struct.iter_unpack("LL", notes) if kind == _AT_UID), None)

@@ -179,6 +179,7 @@ _REFUSED_RAW = {
     "lxc.syslog": "Setting lxc.log.syslog is not allowed",
     "lxc.log.syslog": "Setting lxc.log.syslog is not allowed",
     "lxc.ephemeral": "Setting lxc.ephemeral is not allowed",
+    "lxc.cgroup.dir.container": "Setting lxc.cgroup.dir.container is not allowed",  # It is found by our name for it.
 }
 _LIMITS_WORDS = (
     'Process limits should be set via "limits.kernel.[limit name]" and not directly via "lxc.prlimit.[limit name]"'

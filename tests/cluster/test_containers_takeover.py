@@ -1,5 +1,6 @@
 """A daemon takes over from one that was killed: what that had begun on the host, by schedules made by hand."""
 
+import fcntl
 import json
 import os
 import signal
@@ -9,8 +10,7 @@ from typing import Any
 
 import pytest
 
-from lxdnode.drivers.host.cgroup import Groups, Setting, detect
-from lxdnode.drivers.runtime.configure import PAYLOAD
+from lxdnode.drivers.host.cgroup import Setting
 from lxdnode.node.containers.records import CONTAINERS
 from lxdnode.node.containers.running.owners import Shift
 from lxdnode.node.durable import Notes
@@ -20,6 +20,7 @@ from lxdnode.raft import recovery
 from scripts.busybox import assemble, find_busybox, unified
 from tests.cluster.conftest import host_of
 from tests.harness.daemons import Daemon, unhurried, within
+from tests.harness.groups import groups_of
 from tests.harness.namespaces import run
 from tests.harness.overlays import overlay
 
@@ -180,7 +181,7 @@ def test_a_device_that_was_half_plugged_is_plugged(server: Daemon, box: Path) ->
 
 def test_a_limit_that_was_not_in_force_yet_comes_into_force(server: Daemon, box: Path) -> None:
     server.patch(URL, {"config": {"limits.processes": "100"}})
-    groups = Groups(detect(), server.get(f"{URL}/state")["pid"], PAYLOAD)
+    groups = groups_of(server, "c1")
     server.kill()
     groups.write([Setting("pids", "pids.max", "max")])
     applied = json.loads((box / "applied").read_text())
@@ -191,7 +192,7 @@ def test_a_limit_that_was_not_in_force_yet_comes_into_force(server: Daemon, box:
 
 
 def test_a_container_that_was_frozen_to_be_copied_goes_on(server: Daemon, box: Path) -> None:
-    groups = Groups(detect(), server.get(f"{URL}/state")["pid"], PAYLOAD)
+    groups = groups_of(server, "c1")
     server.kill()
     groups.freeze(True)
     server.start().wait_ready()
@@ -199,6 +200,39 @@ def test_a_container_that_was_frozen_to_be_copied_goes_on(server: Daemon, box: P
     change(server, "freeze")
     restart(server)
     assert groups.frozen and status(server) == "Frozen"  # By its user.
+
+
+_SLOW_GROUPS = """\
+import fcntl, sys
+from lxdnode.drivers.runtime import reach
+
+def wait(event, arguments):
+    if event == "open" and "lxd-node.payload." in str(arguments[0]):
+        with open(__file__) as gate:
+            fcntl.flock(gate, fcntl.LOCK_SH)
+
+reach._PATIENCE = 3
+sys.addaudithook(wait)
+"""
+
+
+def test_a_container_whose_groups_answer_late_goes_on(
+    server: Daemon, box: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It stood still for a copy, which the daemon learns long after its start."""
+    groups, gate = groups_of(server, "c1"), tmp_path / "sitecustomize.py"
+    pid = server.get(f"{URL}/state")["pid"]
+    server.kill()
+    groups.freeze(True)
+    gate.write_text(_SLOW_GROUPS)
+    with gate.open() as closed, monkeypatch.context() as slow:
+        fcntl.flock(closed, fcntl.LOCK_EX)
+        slow.setitem(server.extra, "PYTHONPATH", str(tmp_path))
+        server.start().wait_ready()
+        assert status(server) == "Running" and groups.frozen
+    within(unhurried(5), "it goes on", lambda: not groups.frozen)
+    restart(server)
+    assert server.get(f"{URL}/state")["pid"] == pid
 
 
 def test_files_of_an_image_that_no_document_speaks_of_are_gone(server: Daemon, fingerprint: str) -> None:

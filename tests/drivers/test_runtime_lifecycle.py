@@ -9,13 +9,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from threading import Barrier
+from threading import Barrier, Event
 
 import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.cgroup import Groups, Layout, Setting
+from lxdnode.drivers.runtime import reach
 from lxdnode.drivers.runtime.process import Process
 
 from .conftest import RuntimeHost, left_groups, within
@@ -164,6 +165,71 @@ async def test_it_is_found_again_by_a_scan(runtime: RuntimeHost) -> None:
     await running.kill()
     assert list(runtime.containers.scan()) == []
     assert await runtime.containers.hold("c1", running.init.pid, configuration.stopped) is None
+
+
+_FREEZE_ONE = """\
+mount -t cgroup -o freezer none /mnt && mkdir /mnt/x || exit 1
+sleep 100 >/dev/null 2>&1 &
+echo $! >/mnt/x/cgroup.procs && echo FROZEN >/mnt/x/freezer.state
+"""
+
+
+async def test_an_init_that_ends_for_ever_has_not_the_groups_of_the_host(runtime: RuntimeHost) -> None:
+    """/proc names those for it, and a stop by force killed all processes in them."""
+    if runtime.containers.layout.version("freezer") != 1:
+        pytest.skip("needs version 1 of control groups")
+    configuration = runtime.configure()
+    running = await runtime.start(configuration)
+    assert await runtime.run("c1", "sh", "-c", _FREEZE_ONE) == (0, "")
+    await runtime.run("c1", "poweroff", "-n", "-f")
+    await within(10, lambda: not Path(f"/proc/{running.init.pid}/ns/mnt").exists())
+    found = await runtime.containers.hold("c1", running.init.pid, configuration.stopped)
+    assert found is not None
+    assert found.groups.freezer == running.groups.freezer  # Nothing is killed by it: that could be this machine.
+
+
+async def test_a_program_that_an_account_runs_as_root_is_no_monitor(runtime: RuntimeHost) -> None:
+    """He chooses the name and the children of a set-user-id program, and sudo takes all ids of root."""
+    program = "import os; os.setuid(0); os.fork() or print(flush=True); os.read(0, 1)"
+    name = f"[lxc monitor] {runtime.containers.directory} c1"
+    process = await trio.lowlevel.open_process(
+        [name, "-c", program],
+        executable="/usr/bin/python3",
+        preexec_fn=partial(os.setresuid, 1000, 0, 0),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    )
+    assert process.stdio is not None
+    async with process.stdio:
+        assert await process.stdio.receive_some() == b"\n"
+        found = list(runtime.containers.scan())
+    await process.wait()
+    assert found == []
+
+
+async def test_one_whose_groups_answer_late_goes_on(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It was killed, though the host may just be slow. Until they answer nobody else waits for them."""
+    configuration = runtime.configure()
+    running = await runtime.start(configuration)
+    await running.freeze(True)
+    answer, open_now = Event(), os.open
+
+    def open_late(path: Path, flags: int) -> int:
+        assert answer.wait(10)
+        return open_now(path, flags)
+
+    with monkeypatch.context() as slow:
+        slow.setattr(reach, "_PATIENCE", 0.5)
+        slow.setattr(os, "open", open_late)
+        found = await runtime.containers.hold("c1", running.init.pid, configuration.stopped)
+        assert found is not None and not found.frozen
+        with pytest.raises(DriverError, match="not answered"):
+            found.groups.freeze(False)
+    answer.set()
+    await found.wait_for_groups()
+    assert found.frozen
+    await found.freeze(False)
+    assert await runtime.run("c1", "true") == (0, "")
 
 
 async def test_one_that_ends_while_it_is_looked_at_is_none(

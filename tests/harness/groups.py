@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 
 from lxdnode.drivers.host.cgroup import Groups, detect
 from lxdnode.drivers.runtime.configure import PAYLOAD
+from lxdnode.drivers.runtime.process import parent
 from tests.harness.daemons import Daemon, within
 
 _FILES = {
@@ -24,7 +25,9 @@ _FILES = {
 
 def groups_of(daemon: Daemon, name: str) -> Groups:
     """The control groups of a container that runs."""
-    return Groups(detect(), daemon.get(f"/1.0/containers/{name}/state")["pid"], PAYLOAD)
+    monitor = parent(daemon.get(f"/1.0/containers/{name}/state")["pid"])
+    assert monitor is not None
+    return Groups(detect(), monitor, PAYLOAD)
 
 
 def limits_of(daemon: Daemon, name: str) -> dict[str, str]:

@@ -1,5 +1,7 @@
 """Control groups of both versions, what limits mean in them, processors and id maps: without touching the host."""
 
+import os
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -45,16 +47,15 @@ def test_a_hybrid_host_has_each_controller_once(tmp_path: Path) -> None:
     assert len(layout.mounts()) == 4
 
 
-def test_a_group_is_found_though_init_moved_below_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    paths = b"4:memory:/outer/top.c1.ab/top.c2.cd\n0::/outer/top.c1.ab/a\xff\rb\n"  # Inside, any name will do.
-    read = Path.read_bytes
-
-    def read_bytes(self: Path) -> bytes:
-        return paths if str(self) == "/proc/4711/cgroup" else read(self)
-
-    monkeypatch.setattr(Path, "read_bytes", read_bytes)
+def test_the_groups_are_those_that_the_monitor_has_open(tmp_path: Path) -> None:
     layout = Layout({"memory": tmp_path / "memory"}, tmp_path / "unified", frozenset({"pids"}))
-    groups = Groups(layout, 4711, "top.")
+    with pytest.raises(OSError, match="no control groups"):
+        Groups(layout, os.getpid(), "top.")
+    with ExitStack() as opened:
+        for name in ("memory", "memory/outer/top.c1.ab", "unified/outer/top.c1.ab", "elsewhere/top.c2.cd"):
+            (tmp_path / name).mkdir(parents=True)
+            opened.callback(os.close, os.open(tmp_path / name, os.O_PATH))
+        groups = Groups(layout, os.getpid(), "top.")
     assert groups.name == "top.c1.ab"
     assert groups.path("memory", "x") == tmp_path / "memory/outer/top.c1.ab/x"
     assert groups.path("pids", "x") == tmp_path / "unified/outer/top.c1.ab/x"

@@ -74,6 +74,7 @@ def test_a_size_scales_with_its_suffix(number: int, suffix: str) -> None:
         ("limits.cpu.allowance", "half", "Invalid allowance: half"),
         ("raw.lxc", "lxc.log.file = /x", "Setting lxc.logfile is not allowed"),
         ("raw.lxc", "no equals sign", "Invalid raw.lxc line: no equals sign"),
+        ("raw.lxc", "lxc.cgroup.dir.container = own", "Setting lxc.cgroup.dir.container is not allowed"),
         ("raw.lxc", "lxc.net.0.type = none", "Only interface-specific ipv4/ipv6 lxc.net. keys are allowed"),
     ],
 )

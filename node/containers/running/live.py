@@ -7,7 +7,7 @@ import os
 import shutil
 import socket
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -215,7 +215,8 @@ class Live:
         """Holds the network namespace of a container that has an interface of the host itself: it would be lost with
         the namespace, or come back under the container's name for it."""
         if nic.type == "phys" and self.network is None:
-            self.network = os.open(f"/proc/{self.running.init.pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+            with suppress(FileNotFoundError):  # Init is ending, or its first thread has ended.
+                self.network = os.open(f"/proc/{self.running.init.pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
 
     def release_network(self) -> None:
         """Lets the namespace go."""

@@ -42,6 +42,7 @@ from lxdnode.node.containers.running.plugging import Plugging, for_lxc
 from lxdnode.node.containers.running.reports import Reports
 from lxdnode.node.containers.running.resources import Resources
 from lxdnode.node.containers.snapshots.checkpoints import Checkpoints
+from lxdnode.node.errors import NodeError
 from lxdnode.node.members.callers import asking
 from lxdnode.node.members.rules import find_member
 from lxdnode.node.networks.networks import Networks
@@ -370,7 +371,23 @@ class Runner(LiveContainers):
         self._plugging.take_up(live)
         if paths.starting.exists():
             await self._kill(live)
-            return
+        elif running.groups.is_awaited:
+            self.look_after(self._settle_later, id, live)
+        else:
+            await self._settle(found, running)
+
+    async def _settle_later(self, id: str, live: Live) -> None:
+        await live.running.wait_for_groups()
+        async with self._node.locks.hold(id, "take up"):
+            try:
+                if live.running.alive:
+                    await self._settle(expand(self._node.store.view(), id), live.running)
+            except (DriverError, NodeError) as error:
+                logger.error("container may stay frozen", container=live.running.name, error=str(error))
+
+    async def _settle(self, found: Expanded, running: Running) -> None:
+        """Thaws a container that was taken up unless it is to be frozen, and reports how it is."""
+        id = found.id
         known = self.reports.waiting(id)
         if running.frozen and (known.state if known else found.status.state) != FROZEN:
             if found.container.phase == "moving":
