@@ -100,8 +100,8 @@ def freezing(layout: Layout, name: str) -> tuple[Path, str]:
 
 
 class Groups:
-    """The control groups of a container: those that its monitor has open, and whose names start with `prefix`. OSError
-    when it has none.
+    """The control groups of a container: those that its monitor has open, and whose names start with `prefix`. It has
+    none while it runs the first hooks of a start. OSError when it has gone.
 
     Rejected: /proc/PID/cgroup of init. For one that is ending, which root inside can have last for ever, version 1
     names the groups of the whole host."""
@@ -111,8 +111,6 @@ class Groups:
         self._awaited: set[tuple[str, str]] = set()
         self._layout = layout
         self._paths = dict(_paths(layout, monitor, prefix))
-        if not self._paths:
-            raise FileNotFoundError(errno.ENOENT, f"Process {monitor} has no control groups of a container open")
 
     def remember(self) -> None:
         """Keeps some files open as long as this lives, so that the kernel remembers their names. Root inside sees the
@@ -137,8 +135,8 @@ class Groups:
 
     @property
     def name(self) -> str:
-        """The name of the groups, the same in every hierarchy."""
-        return next(iter(self._paths.values())).name
+        """The name of the groups, the same in every hierarchy; "" when there are none."""
+        return next((path.name for path in self._paths.values()), "")
 
     @property
     def freezer(self) -> tuple[Path, str]:
@@ -203,7 +201,7 @@ class Groups:
     @property
     def keep_frozen(self) -> bool:
         """Whether a frozen process does not die before it is thawed: so it is in version 1."""
-        return self._layout.version("freezer") == 1
+        return "freezer" in self._paths
 
     def kill(self) -> None:
         """Kills all processes of a frozen group of version 1, and thaws it and those below, itself last: until then

@@ -83,6 +83,8 @@ async def attach(
     command that does not exist ends with 127."""
     if not init.alive:  # Its number, and the socket by which liblxc finds it, may be anybody's by now.
         raise DriverError(f"No command can be started in {name}: it has stopped")
+    if not groups.name:  # The command would stay in those of the host.
+        raise DriverError(f"No command can be started in {name}: its control groups are not known")
     try:
         channel, pid = await spawner.open(
             "attach",

@@ -241,10 +241,10 @@ class Runtime:
                 return None
             groups = await trio.to_thread.run_sync(Groups, self.layout, monitor.pid, PAYLOAD)
         except (FileNotFoundError, ProcessLookupError):
-            return None  # It has ended meanwhile, or is none that a daemon of ours has started.
+            return None  # It has ended meanwhile.
         with contextlib.suppress(DriverError):  # The host is slow, or root inside holds it up: it goes on alone.
             await reach(name, groups.remember)
-        return Running(name, init, monitor, groups, stopped)
+        return Running(name, init, monitor, groups, stopped) if groups.name or init.alive else None
 
 
 @asynccontextmanager

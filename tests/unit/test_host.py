@@ -49,8 +49,7 @@ def test_a_hybrid_host_has_each_controller_once(tmp_path: Path) -> None:
 
 def test_the_groups_are_those_that_the_monitor_has_open(tmp_path: Path) -> None:
     layout = Layout({"memory": tmp_path / "memory"}, tmp_path / "unified", frozenset({"pids"}))
-    with pytest.raises(OSError, match="no control groups"):
-        Groups(layout, os.getpid(), "top.")
+    assert Groups(layout, os.getpid(), "top.").path("memory", "x") is None
     with ExitStack() as opened:
         for name in ("memory", "memory/outer/top.c1.ab", "unified/outer/top.c1.ab", "elsewhere/top.c2.cd"):
             (tmp_path / name).mkdir(parents=True)
