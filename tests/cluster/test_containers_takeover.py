@@ -22,7 +22,7 @@ from tests.cluster.conftest import host_of
 from tests.harness.daemons import Daemon, unhurried, within
 from tests.harness.groups import groups_of
 from tests.harness.namespaces import run
-from tests.harness.overlays import overlay
+from tests.harness.overlays import unmappable
 
 pytestmark = pytest.mark.slow
 URL = "/1.0/containers/c1"
@@ -248,7 +248,7 @@ def test_files_of_an_image_that_no_document_speaks_of_are_gone(server: Daemon, f
 @pytest.fixture
 def pool(server: Daemon) -> Iterator[Path]:
     """A pool `over` on a file system whose owners the kernel cannot map."""
-    with overlay(server.directory.parent) as mounted:
+    with unmappable(server.directory.parent) as mounted:
         restart(server)  # It sees what is mounted now.
         source = mounted / "pool"
         server.post("/1.0/storage-pools", {"name": "over", "driver": "dir", "config": {"source": str(source)}})

@@ -13,7 +13,7 @@ from lxdnode.node.storage.records import KIND, VOLUMES
 from lxdnode.node.store.documents import View
 from lxdnode.raft import recovery
 from tests.harness.daemons import ApiError, Daemon
-from tests.harness.overlays import overlay
+from tests.harness.overlays import unmappable
 
 URL = "/1.0/storage-pools/over/volumes/custom"
 DISK = {"type": "disk", "pool": "over", "source": "vol", "path": "/srv"}
@@ -24,7 +24,7 @@ Launch = Callable[..., str]
 @pytest.fixture(scope="module")
 def mounted(directory: Path) -> Iterator[Path]:
     """The file system, there before the server looks."""
-    with overlay(directory) as path:
+    with unmappable(directory) as path:
         yield path
 
 

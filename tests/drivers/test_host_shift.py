@@ -9,7 +9,7 @@ import pytest
 from lxdnode.drivers.host.idmap import Range, can_map
 from lxdnode.drivers.host.shift import shift
 from tests.harness.namespaces import run
-from tests.harness.overlays import overlay
+from tests.harness.overlays import unmappable
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="owners are root's to change")
 
@@ -110,5 +110,5 @@ def test_what_a_map_does_not_hold_stays_as_it_is(tree: Path) -> None:
 def test_the_kernel_is_asked_whether_it_can_map_owners(tmp_path: Path) -> None:
     assert can_map(Path("/dev/shm"))
     assert can_map(tmp_path)
-    with overlay(tmp_path) as mounted:
+    with unmappable(tmp_path) as mounted:
         assert not can_map(mounted)

@@ -1,11 +1,14 @@
-"""A file system whose owners the kernel cannot map by a mount: an overlay."""
+"""Overlays, and a file system whose owners the kernel cannot map by a mount."""
 
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.host import idmap
 
 
 @contextmanager
@@ -23,3 +26,13 @@ def overlay(folder: Path) -> Iterator[Path]:
         yield parts[3]
     finally:
         subprocess.run(["umount", "-l", parts[3]], check=True)
+
+
+@contextmanager
+def unmappable(folder: Path) -> Iterator[Path]:
+    """As `overlay`. Newer kernels can map the owners of one, but not twice: there each id is mapped to itself."""
+    with overlay(folder) as merged, ExitStack() as stack:
+        with suppress(DriverError):  # An older kernel.
+            idmap.mount(merged, merged, (idmap.Entry(True, True, 0, 0, 2**32 - 1),))
+            stack.callback(subprocess.run, ["umount", "-l", merged], check=True)
+        yield merged
