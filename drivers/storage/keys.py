@@ -82,6 +82,7 @@ POOL = Table(
             extension="storage_block_filesystem_btrfs", doc="File system of new volumes."),
         Key("volume.block.mount_options", default="discard", live=True, doc="Mount options of new volumes."),
         Key("volume.size", size, default="10GB", live=True, doc="Size of new volumes."),
+        Key("volume.snapshots.expiry", _expiry, live=True, doc="`snapshots.expiry` of new custom volumes."),
         Key("volume.zfs.remove_snapshots", boolean, live=True, doc="A restore may remove newer snapshots."),
         Key("volume.zfs.use_refquota", boolean, live=True, doc="Quotas leave snapshots out."),
         Key("zfs.clone_copy", boolean, default="true", live=True, extension="storage_zfs_clone_copy",
@@ -173,7 +174,7 @@ def fitting_volume_keys(driver: str, config: Mapping[str, str]) -> dict[str, str
 
 def fixed_pool_keys(driver: str, changed: Iterable[str]) -> list[str]:
     """Those of the changed keys that a pool of this driver keeps for its life (spec/rest.md 9.3), sorted."""
-    return _fixed(changed, _POOL_CHANGES[driver])
+    return _fixed(changed, (*_POOL_CHANGES[driver], "volume.snapshots.expiry"))
 
 
 def fixed_volume_keys(driver: str, changed: Iterable[str]) -> list[str]:

@@ -54,6 +54,8 @@ class Volumes:
 
     async def create(self, pool: str, volume: Volume, author: str) -> None:
         """Makes an empty volume. NodeError with LXD's words."""
+        if expiry := self._pools.driver(pool).config.get("volume.snapshots.expiry"):
+            volume = msgspec.structs.replace(volume, config={"snapshots.expiry": expiry} | volume.config)
         await self.make(pool, volume, author, lambda driver, _id: driver.create_volume(on_host(volume)))
 
     async def unpack(self, pool: str, image: ImageContent, author: str) -> None:

@@ -143,6 +143,10 @@ def test_a_refresh_brings_what_has_changed(pool: Pool, member: int) -> None:
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_snapshots_expire(pool: Pool) -> None:
     url = f"{pool.url}/v/snapshots"
+    pool.api.lxc("storage", "set", pool.name, "volume.snapshots.expiry", "3d")
+    pool.do("create", "w")
+    pool.api.lxc("storage", "unset", pool.name, "volume.snapshots.expiry")
+    assert pool.do("get", "w", "snapshots.expiry") == "3d\n"
     pool.do("set", "v", "snapshots.expiry", "1w 2H")
     pool.do("snapshot", "v", "week")
     made, ends = (datetime.fromisoformat(pool.api.get(f"{url}/week")[key]) for key in ("created_at", "expires_at"))

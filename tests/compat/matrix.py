@@ -55,11 +55,10 @@ class Way:
 
 
 def ways() -> Iterator[Way]:
-    """All that there are: only LXD has snapshots of volumes."""
+    """All that there are."""
     for kind, states in _STATES.items():
         for state, source, mode in product(states, _SERVERS, _MODES):
-            if state != "with a snapshot" or source == "lxd":
-                yield Way(kind, state, source, mode)
+            yield Way(kind, state, source, mode)
     for kind, source, mode, killed in product(_STATES, _SERVERS, _MODES, ("source", "target")):
         yield Way(kind, _STATES[kind][0], source, mode, killed)
 
