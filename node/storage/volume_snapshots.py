@@ -59,11 +59,13 @@ class VolumeSnapshots:
         self._pools = pools
 
     @asynccontextmanager
-    async def held(self, id: str, work: str) -> AsyncIterator[tuple[Driver, Volume]]:
-        """Holds a volume of this member for a block. A restore that was broken off is finished first."""
+    async def held(self, id: str, work: str, *, whole: bool = True) -> AsyncIterator[tuple[Driver, Volume]]:
+        """Holds a volume of this member for a block. A restore that was broken off is finished first, if the work needs
+        the volume `whole`."""
         await self._node.until_ready()
         async with self._node.locks.hold(id, work):
-            await self._finish_restore(id, self._author)
+            if whole:
+                await self._finish_restore(id, self._author)
             yield self._find(id)
 
     def _find(self, id: str) -> tuple[Driver, Volume]:
@@ -100,27 +102,33 @@ class VolumeSnapshots:
         """Removes a snapshot."""
 
         def condemn(draft: Draft) -> None:
-            snapshot_rules.change(draft, id, [snapshot_rules.find(draft, id, name)[0]], phase="deleting")
+            snapshot, _record = snapshot_rules.find(draft, id, name)
+            if snapshot in self._needed(id):
+                raise NodeError(f"Snapshot '{name}' is being restored: finish that, or restore another one")
+            snapshot_rules.change(draft, id, [snapshot], phase="deleting")
 
-        async with self.held(id, "delete a snapshot") as (_driver, volume):
+        async with self.held(id, "delete a snapshot", whole=False) as (_driver, volume):
             await self._write(author, f"delete snapshot of volume {volume.name}/{name}", condemn)
             await self.tidy(id)
 
     async def restore(self, id: str, name: str, check_idle: CheckIdle, author: str) -> None:
         """Gives a volume that no container runs with the files of a snapshot."""
-        async with self.held(id, "restore"):
+        async with self.held(id, "restore", whole=False):
             snapshot, _record = snapshot_rules.find(self._node.store.view(), id, name)
             await self.put_back(id, Restore(snapshot), check_idle, author)
 
     async def put_back(self, id: str, restore: Restore, check_idle: CheckIdle, author: str) -> None:
         """The same, by who holds the volume. No container starts with it while the note is there."""
+        driver, files = self._find(id)[0], snapshot_on_host(restore.snapshot)
+        if not await driver.has_volume(files):
+            raise NodeError(f"The files of the snapshot have gone from {driver.place(files)}")
         self._node.store.check_quorum()
         check_idle(id)
         self._node.notes.put(_RESTORES, id, restore)
         await self._finish_restore(id, author)
 
     async def _finish_restore(self, id: str, author: str) -> None:
-        """Does what the note says, if there is one. It stays while the cluster cannot be told."""
+        """Does what the note says, if there is one. It stays until the files are whole and the cluster is told."""
         if (restore := self._node.notes.get(_RESTORES, id, Restore)) is None:
             return
         try:
@@ -135,13 +143,20 @@ class VolumeSnapshots:
         snapshot = self._node.store.view().get(VOLUME_SNAPSHOTS, restore.snapshot, id)
         if snapshot is None:
             raise NotFound(f"The snapshot that volume '{volume.name}' was to get has gone")
-        await driver.restore_volume(snapshot_on_host(restore.snapshot), on_host(volume))
+        try:
+            await driver.restore_volume(snapshot_on_host(restore.snapshot), on_host(volume))
+        except DriverError as error:
+            raise NodeError(
+                f"Volume '{volume.name}' may be half restored, and cannot be used until a restore succeeds. This one "
+                f"is tried again each minute: {error}"
+            ) from error
         self._node.notes.delete(SHIFTS, id, durably=True)
 
         def write(draft: Draft) -> None:
             snapshot_rules.note_restored(draft, id, snapshot)
             snapshot_rules.change(draft, id, restore.gained, phase="created")
-            snapshot_rules.change(draft, id, restore.lost, phase="deleting")
+            left = [one for one in restore.lost if draft.get(VOLUME_SNAPSHOTS, one, id)]
+            snapshot_rules.change(draft, id, left, phase="deleting")
 
         await self._write(author, f"restore volume {volume.name}", write)
         if driver.capabilities.quotas:
@@ -149,18 +164,22 @@ class VolumeSnapshots:
 
     async def tidy(self, id: str) -> None:
         """Removes what is half made or half gone of the snapshots of a volume, by who holds it."""
-        if not is_being_restored(self._node.notes, id):
-            await self._remove(id, lambda snapshot: snapshot.phase != "created")
+        await self._remove(id, lambda snapshot: snapshot.phase != "created")
 
     async def remove_all(self, id: str) -> None:
         """Removes the snapshots of a volume that goes, by who holds it."""
-        await self._remove(id, lambda snapshot: True)
         self._node.notes.delete(_RESTORES, id)
+        await self._remove(id, lambda snapshot: True)
+
+    def _needed(self, id: str) -> set[str]:
+        """The snapshots without which the unfinished restore of a volume cannot end."""
+        restore = self._node.notes.get(_RESTORES, id, Restore)
+        return {restore.snapshot, *restore.gained} if restore else set()
 
     async def _remove(self, id: str, goes: Callable[[VolumeSnapshot], bool]) -> None:
-        view = self._node.store.view()
+        view, needed = self._node.store.view(), self._needed(id)
         for one, snapshot in view.all(VOLUME_SNAPSHOTS, id):
-            if goes(snapshot):
+            if goes(snapshot) and one not in needed:
                 pool, volume = volume_rules.locate(view, id)
                 await self._pools.driver(pool).delete_volume(snapshot_on_host(one))
                 forget = partial(Draft.delete, table=VOLUME_SNAPSHOTS, id=one, group=id)
