@@ -61,10 +61,11 @@ class Target:
 @dataclass(frozen=True)
 class Content:
     """What comes. `fill(driver, snapshots, volume)` makes the data of those `snapshots` that it is given by name, and
-    of the volume, which is not left when that fails."""
+    of the volume, which is not left when that fails. `has_dates`: the source has told when they were made."""
 
     snapshots: Sequence[VolumeSnapshot]
     fill: Callable[[Driver, Mapping[str, HostVolume], HostVolume], Awaitable[None]]
+    has_dates: bool = True
 
 
 class VolumeCopies:
@@ -149,14 +150,19 @@ class VolumeCopies:
         await self._volumes.make(target.pool, target.volume, target.author, make, confirm)
 
     async def refresh(self, id: str, target: Target, content: Content) -> None:
-        """Refreshes a volume that the caller holds. Its keys stay. Snapshots are compared by name, as with LXD 5.0."""
+        """Refreshes a volume that the caller holds. Its keys stay. Snapshots are compared by name and date: `snap0` is
+        given again when all have expired."""
+
+        def mark(snapshot: VolumeSnapshot) -> tuple[str, int]:
+            return snapshot.name, int(snapshot.created_at) if content.has_dates and not target.alone else 0
+
         assert target.refresh is not None
         target.refresh(id)
         view, stage = self._node.store.view(), str(uuid.uuid4())
         volume = volume_rules.locate(view, id)[1]
-        there = {snapshot.name: one for one, snapshot in snapshot_rules.all_of(view, id).items()}
-        gained = self._fitting(target, (snapshot for snapshot in content.snapshots if snapshot.name not in there))
-        lost = [] if target.alone else [there[name] for name in there.keys() - {one.name for one in content.snapshots}]
+        there = {mark(snapshot): one for one, snapshot in snapshot_rules.all_of(view, id).items()}
+        gained = self._fitting(target, (snapshot for snapshot in content.snapshots if mark(snapshot) not in there))
+        lost = [] if target.alone else [there[one] for one in there.keys() - map(mark, content.snapshots)]
         async with Undo() as undo:
             undo.add("remove what has come", self._snapshots.tidy, id)
             staged = VolumeSnapshot(name="", config=target.volume.config)

@@ -76,7 +76,8 @@ class VolumeMigrations:
             return
         async with self._snapshots.held(old, "refresh") as (_driver, volume):
             fill = partial(_fill, sink, volume.name, on_host(volume))
-            await self._copies.refresh(old, target, Content(snapshots, fill))
+            has_dates = all(one.created_at for one in header.snapshots)  # LXD 5.0 tells none.
+            await self._copies.refresh(old, target, Content(snapshots, fill, has_dates))
 
 
 async def _fill(
