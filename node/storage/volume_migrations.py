@@ -109,10 +109,20 @@ def _known(target: Target, driver: str) -> Target:
     """Without the keys that only other drivers or newer servers have, as LXD takes it: the client sends all that the
     source has."""
     volume = target.volume
-    known = keys.known_volume_keys(driver, volume.config)
+    known = _checked(driver, volume.config, f"Volume {volume.name}")
     if left_out := sorted(volume.config.keys() - known.keys()):
         logger.warning("keys that volumes do not have here are left out", volume=volume.name, keys=left_out)
     return replace(target, volume=msgspec.structs.replace(volume, config=known))
+
+
+def _checked(driver: str, config: Mapping[str, str], owner: str) -> dict[str, str]:
+    """The keys that a driver knows. NodeError for a value that one cannot have."""
+    known = keys.known_volume_keys(driver, config)
+    try:
+        keys.check_volume(driver, known)
+    except InvalidKey as error:
+        raise NodeError(f"{owner}: {error}") from None
+    return known
 
 
 def _message(snapshot: VolumeSnapshot) -> Snapshot:
@@ -127,10 +137,7 @@ def _records(messages: Sequence[Snapshot], driver: str) -> list[VolumeSnapshot]:
     records, now, made = [], time.time(), 0.0
     for one in messages:
         snapshot_rules.check_name(one.name)
-        try:
-            keys.check_volume(driver, keys.known_volume_keys(driver, one.config))
-        except InvalidKey as error:
-            raise NodeError(f"Snapshot {one.name}: {error}") from None
+        _checked(driver, one.config, f"Snapshot {one.name}")
         made, ends = max(min(one.created_at or now, now), made + _APART), max(one.expires_at, 0)
         records.append(
             VolumeSnapshot(
