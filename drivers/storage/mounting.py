@@ -18,7 +18,6 @@ from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import tree
 from lxdnode.drivers.storage.base import DIRECTORIES, Driver, ImageContent, Kind, Still, Volume, close_pool
-from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.undo import Undo
 
 logger = structlog.get_logger(__name__)
@@ -234,11 +233,8 @@ class Mounting(Driver):
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
         if not await self._can_clone(snapshot, volume):
-            # A container can have made some that are read-only, which no tool for files removes.
-            await trio.to_thread.run_sync(subvolumes.delete_below, self.path(volume))
             async with self.mounted(snapshot) as files:
-                await tree.copy(files, self.path(volume), limit=self.config.get("rsync.bwlimit", ""))
-                await tree.sync(self.path(volume))
+                await tree.restore(files, self.path(volume), limit=self.config.get("rsync.bwlimit", ""))
             return
         fresh = Volume(volume.kind, f".{volume.name}.fresh", volume.config)
         await self.delete_volume(fresh)

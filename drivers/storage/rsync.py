@@ -22,7 +22,7 @@ _FEATURES = {
     "xattrs": ("--xattrs", "--filter=-x security.selinux"),
     "delete": ("--delete",),
     "compress": ("--compress", "--compress-level=2"),
-    "links": ("--hard-links",),
+    "links": ("--hard-links", "--no-inc-recursive"),  # Else a file comes again that is there under a later name.
     "acls": ("--acls",),
     "checksum": ("--checksum",),
 }

@@ -84,6 +84,20 @@ async def copy(source: Path, target: Path, *, limit: str = "") -> None:
             raise
 
 
+async def restore(source: Path, target: Path, *, limit: str = "") -> None:
+    """As `copy`, for a `target` that a container has had. It is on the disk afterwards."""
+    await trio.to_thread.run_sync(subvolumes.delete_below, target)  # No tool for files removes read-only ones.
+    await drop_links(target)
+    await copy(source, target, limit=limit)
+    await sync(target)
+
+
+async def drop_links(path: Path) -> None:
+    """Leaves one name to each file in a tree that rsync is to fill again. rsync makes hard links, but never parts them:
+    two files with the same content would stay one, with one owner and mode."""
+    await jail.run("find", "/tree", "-xdev", "!", "-type", "d", "-links", "+1", "-delete", writes={"/tree": path})
+
+
 async def sync(*paths: Path) -> None:
     """Has all on the disk that was written to the file systems of some directories. DriverError."""
     await _wait_for_disk(syncing.sync_file_system, paths)

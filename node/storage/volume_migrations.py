@@ -92,6 +92,7 @@ async def _fill(
 
     async def take(label: str) -> None:
         async with driver.mounted(volume) as path:
+            await tree.drop_links(path)
             await sink.fill(path, label)
             await tree.sync(path)
 

@@ -25,7 +25,6 @@ from lxdnode.drivers.storage.base import (
     Volume,
     close_pool,
 )
-from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.undo import Undo
 
 _AT_A_TIME = 4
@@ -154,10 +153,7 @@ class Dir(Driver):
         return path
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
-        # A container can have made some that are read-only. The snapshot has plain directories in their places.
-        await trio.to_thread.run_sync(subvolumes.delete_below, self.path(volume))
-        await tree.copy(self.path(snapshot), self.path(volume), limit=self.config.get("rsync.bwlimit", ""))
-        await tree.sync(self.path(volume))
+        await tree.restore(self.path(snapshot), self.path(volume), limit=self.config.get("rsync.bwlimit", ""))
 
     async def delete_volume(self, volume: Volume) -> None:
         await self.delete_volumes([volume])
