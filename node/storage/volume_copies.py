@@ -24,6 +24,9 @@ from lxdnode.node.storage.volume_snapshots import CheckIdle, Restore
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.documents import Draft, View
 
+MOVE = "move to another pool"
+"""The work during which no container gets a volume: what it wrote would not be in the copy."""
+
 
 @dataclass(frozen=True)
 class Source:
@@ -107,7 +110,7 @@ class VolumeCopies:
     async def move(self, id: str, pool: str, name: str, author: str) -> None:
         """Moves a volume into another pool. One change of the documents gives its users to the copy and marks it for
         deletion: a daemon that dies before or after leaves one volume, not two."""
-        async with self._snapshots.held(id, "move") as (origin, old):
+        async with self._snapshots.held(id, MOVE) as (origin, old):
             volume_rules.check_renamable(self._node.store.view(), origin.pool, old)
 
             def hand_over(draft: Draft) -> None:

@@ -11,7 +11,7 @@ import msgspec
 from lxdnode.drivers.config import InvalidKey, filled
 from lxdnode.drivers.storage import keys, registry
 from lxdnode.drivers.storage.base import Volume as HostVolume
-from lxdnode.node.containers.records import CONTAINERS, SNAPSHOTS, STATUS, STOPPED, Container, Status
+from lxdnode.node.containers.records import CONTAINERS, SNAPSHOTS, STOPPED, Container, expand
 from lxdnode.node.containers.records import KIND as CONTAINER
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
 from lxdnode.node.images import rules as image_rules
@@ -226,8 +226,9 @@ def _rewrite_users(draft: Draft, pool: str, volume: Volume, new_pool: str, new: 
 
 def check_renamable(view: View, pool: str, volume: Volume) -> None:
     """Refuses while a container that uses the volume runs, or names it in a way that is not rewritten."""
-    for id, container in _using_containers(view, pool, volume):
-        if (view.get(STATUS, id) or Status()).state != STOPPED:
+    for id, container in _containers_near(view, pool, volume):
+        found = expand(view, id)
+        if found.status.state != STOPPED and any(_uses(disk, pool, volume.name) for disk in found.devices.values()):
             raise NodeError("Volume is still in use by running containers")
         if any(_uses(disk, pool, volume.name) and "/" not in disk["source"] for disk in container.devices.values()):
             raise NodeError(f'storage volume "{volume.name}" on storage pool "{pool}" is attached to containers')
@@ -281,15 +282,16 @@ def users(view: View, pool: str, volume: Volume) -> list[str]:
 
 
 def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
-    """The containers whose own devices name a volume, on its member or, in a pool that all see, on any."""
+    """The containers whose own devices name a volume."""
+    near = _containers_near(view, pool, volume)
+    return [(id, one) for id, one in near if any(_uses(disk, pool, volume.name) for disk in one.devices.values())]
+
+
+def _containers_near(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
+    """The containers that can use a volume: those of its member or, in a pool that all see, of any."""
     found = view.get(POOLS, view.find(KIND, pool) or "")
     is_shared = found is not None and registry.find(found.driver).is_shared
-    return [
-        (id, container)
-        for id, container in view.all(CONTAINERS)
-        if (is_shared or container.member == volume.member)
-        and any(_uses(disk, pool, volume.name) for disk in container.devices.values())
-    ]
+    return [(id, one) for id, one in view.all(CONTAINERS) if is_shared or one.member == volume.member]
 
 
 def _uses(disk: Mapping[str, str], pool: str, volume: str) -> bool:

@@ -24,7 +24,7 @@ from lxdnode.node.containers.intents import SHIFTS
 from lxdnode.node.containers.records import Expanded, expand
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.node import Node
-from lxdnode.node.storage import volume_rules, volume_snapshots
+from lxdnode.node.storage import volume_copies, volume_rules, volume_snapshots
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import Volume
 from lxdnode.node.storage.storage import Storage
@@ -147,6 +147,8 @@ class VolumeOwners:
                 volume, path = self._find(id)
                 if volume_snapshots.is_being_restored(self._node.notes, id):
                     raise DriverError(f'Storage volume "{volume.name}" is being restored: try again after that')
+                if self._node.locks.holder(id) == volume_copies.MOVE:
+                    raise DriverError(f'Storage volume "{volume.name}" is being moved: try again after that')
                 self._starting.append(id)
                 stack.callback(self._starting.remove, id)
                 is_mapped = await trio.to_thread.run_sync(can_map, path)
