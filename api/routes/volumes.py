@@ -171,13 +171,14 @@ async def delete_volume(call: Call) -> Response:
 
 async def _change(call: Call, *, merges: bool) -> Response:
     view = await call.view()
-    found = find(call, view)
+    found, body = find(call, view), await call.json(VolumePut)
     if found.kind != "container":
         member, id = locate(call, view)
+        if body.restore:  # A member of an older version has none, and would take this for an empty configuration.
+            snapshot_rules.find(view, id, body.restore)
         if member != call.node.member:
             return forward(call, member)
     call.match(_etag(found))
-    body = await call.json(VolumePut)
     if body.restore:
         found = await _restore(call, view, body.restore)
         if not body.config:
