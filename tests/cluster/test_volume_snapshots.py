@@ -1,7 +1,11 @@
 """Snapshots of custom volumes, by `lxc`, through a member that does not have the volume."""
 
+import json
 import os
+import subprocess
+import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -165,3 +169,135 @@ def test_a_restored_volume_keeps_its_limit_and_tells_what_it_takes(pool: Pool) -
     assert "Usage: 8.0" in pool.do("info", "v")
     with pytest.raises(OSError, match="Disk quota exceeded"):
         (pool.path() / "more").write_bytes(os.urandom(LARGE))
+
+
+@pytest.fixture
+def user(pool: Pool, cluster_fingerprint: str) -> Iterator[str]:
+    """A stopped container that has `v` by a profile."""
+    disk = {"type": "disk", "pool": pool.name, "source": "custom/v", "path": "/mnt"}
+    pool.api.post("/1.0/profiles", {"name": "data", "devices": {"data": disk}})
+    pool.api.lxc("init", cluster_fingerprint, "c1", "--profile", "default", "--profile", "data", "--target", "m2")
+    yield "c1"
+    pool.api.lxc("delete", "--force", "c1")
+    pool.api.delete("/1.0/profiles/data")
+
+
+@contextmanager
+def _immutable(path: Path) -> Iterator[None]:
+    subprocess.run(["chattr", "+i", path], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["chattr", "-i", path], check=True)
+
+
+@pytest.mark.parametrize("pool", ["dir"], indirect=True)
+def test_nobody_gets_a_volume_whose_refresh_has_failed_half_way(pool: Pool, user: str) -> None:
+    pool.copy("v/older", "default/w")
+    with _immutable(pool.path() / "state"):
+        with pytest.raises(ApiError, match="rsync"):
+            pool.api.post(f"{pool.url}?target=m2", {"name": "v", "source": {"name": "w", "refresh": True}})
+        assert b"is being restored" in pool.api.lxc("start", user, check=False).stderr
+        with pytest.raises(ApiError, match="half restored"):
+            pool.api.post(f"{pool.url}/v/snapshots", {})
+        pool.do("delete", "v/newer")  # As one does to make room.
+        assert len(list(pool.path().parent.with_name("custom-snapshots").iterdir())) == 2
+    pool.copy("v", "default/after")
+    assert pool.states("after") == ["older"]
+    pool.api.lxc("start", user)
+
+
+@pytest.mark.parametrize("pool", ["dir"], indirect=True)
+def test_another_restore_takes_the_place_of_one_that_fails(pool: Pool) -> None:
+    pool.keep("newest")
+    with _immutable(pool.path() / "state"):
+        with pytest.raises(ApiError, match="rsync"):
+            pool.api.put(f"{pool.url}/v", {"restore": "older"})
+        with pytest.raises(ApiError, match="is being restored"):
+            pool.api.delete(f"{pool.url}/v/snapshots/older")
+        pool.do("restore", "v", "newest")
+    assert pool.states("v") == ["newest", "older", "newer", "newest"]
+
+
+@pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
+@pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
+def test_a_refresh_replaces_a_snapshot_whose_name_was_given_again(pool: Pool, member: int) -> None:
+    second = int(time.time())
+    pool.copy("v", "fast/w", member=member)
+    folder = pool.path("w", member).parent.with_name("custom-snapshots")
+    pool.do("delete", "v/older")
+    pool.become("again")
+    within(2, "dates differ", lambda: int(time.time()) > second)
+    pool.do("snapshot", "v", "older")
+    before = set(folder.iterdir())
+    pool.copy("v", "fast/w", "--refresh", member=member)
+    assert pool.states("w", member) == ["again", "newer", "again"]
+    assert len(before - set(folder.iterdir())) == 1
+
+
+def test_files_that_were_once_hard_links_stay_apart(pool: Pool) -> None:
+    (pool.path() / "large").write_bytes(os.urandom(LARGE))
+    for name in "abcxyz":
+        (pool.path() / name).mkdir()
+        (pool.path() / name / "link").hardlink_to(pool.path() / "large")
+    (twin := pool.path() / "twin").hardlink_to(pool.path() / "state")
+    pool.do("snapshot", "v", "linked")
+    twin.unlink()
+    twin.write_bytes((pool.path() / "state").read_bytes())
+    pool.do("snapshot", "v", "apart")
+    before = pool.cluster.switch.passed(3)
+    pool.copy("v", f"{pool.name}/w", member=3)
+    assert pool.cluster.switch.passed(3) - before < 1.5 * LARGE
+    pool.do("restore", "v", "linked")
+    pool.do("restore", "v", "apart")
+    for path in (pool.path(), pool.path("w", 3)):
+        assert [(path / name).stat().st_nlink for name in ("twin", "large")] == [1, 7]
+
+
+@pytest.mark.parametrize("pool", ["dir"], indirect=True)
+def test_a_volume_stays_under_a_container_that_has_it_by_a_profile(pool: Pool, user: str) -> None:
+    pool.api.lxc("start", user)
+    for wanted in ({"name": "w"}, {"name": "v", "pool": "fast"}):
+        with pytest.raises(ApiError, match="still in use by running containers"):
+            pool.api.post(f"{pool.url}/v", wanted)
+
+
+@pytest.mark.parametrize("pool", ["dir"], indirect=True)
+def test_no_container_starts_with_a_volume_that_moves(pool: Pool, pools: dict[str, Pool], user: str) -> None:
+    """What it wrote before it stopped again would go with the old volume."""
+    (pool.path() / "large").write_bytes(os.urandom(LARGE))
+    pool.api.lxc("storage", "set", "default", "rsync.bwlimit", "1024")
+    moving = json.loads(pool.api.request("POST", f"{pool.url}/v", {"name": "v", "pool": "fast"})[2])["operation"]
+    within(unhurried(5), "the move has begun", pools["btrfs"].path().exists)
+    refusal = pool.api.lxc("start", user, check=False).stderr
+    pool.api.lxc("stop", "--force", user, check=False)
+    pool.api.lxc("storage", "unset", "default", "rsync.bwlimit")
+    assert pool.api.get(f"{moving}/wait")["err"] == ""
+    assert b"is being moved" in refusal
+
+
+@pytest.mark.parametrize("pool", ["dir"], indirect=True)
+def test_a_refresh_takes_no_id_map_that_is_none(pool: Pool) -> None:
+    """The client hands on the keys that the other server has told it."""
+    pool.do("create", "w", "--target", "m3")
+    sender = pool.cluster[2]
+    offered = json.loads(sender.request("POST", f"{pool.url}/v", {"name": "v", "migration": True})[2])
+    source = {
+        "type": "migration",
+        "mode": "pull",
+        "refresh": True,
+        "operation": f"https://{sender.address}{offered['operation']}",
+        "secrets": offered["metadata"]["metadata"],
+        "certificate": sender.get("/1.0")["environment"]["certificate"],
+    }
+    with pytest.raises(ApiError, match="Invalid id map"):
+        pool.cluster[3].post(pool.url, {"name": "w", "config": {"volatile.idmap.last": "junk"}, "source": source})
+
+
+@pytest.mark.parametrize("pool", ["dir"], indirect=True)
+def test_no_member_is_asked_for_a_snapshot_that_is_not_there(pool: Pool) -> None:
+    """One of an older version would take the request for an empty configuration, and say that it has succeeded."""
+    pool.cluster[2].end()
+    status = pool.api.request("PUT", f"{pool.url}/v", {"restore": "none"})[0]
+    pool.cluster[2].start().wait_ready()
+    assert status == 404

@@ -18,6 +18,7 @@ WAYS = [
     Way("container", "stopped", "lxd-node", "push"),
     Way("volume", "unused", "lxd", "relay"),
     Way("volume", "unused", "lxd-node", "pull"),
+    Way("volume", "with a snapshot", "lxd", "pull"),
     Way("image", "split", "lxd", "pull"),
 ]
 """A few of those that `scripts/compare migration` goes."""
@@ -38,11 +39,6 @@ def test_what_goes_from_one_to_the_other_is_the_same_there(matrix: Matrix, way: 
 def test_what_breaks_off_leaves_the_source_alone(matrix: Matrix, killed: str) -> None:
     found = matrix.go(Way("container", "stopped", "lxd", "pull", killed))
     assert found == "nothing left, the source as it was; again: equal"
-
-
-def test_a_volume_with_snapshots_is_refused_in_words_when_it_is_pulled(matrix: Matrix) -> None:
-    """LXD goes on sending, and hears no goodbye: the refusal waited for that."""
-    assert "The volume has snapshots" in matrix.go(Way("volume", "with a snapshot", "lxd", "pull"))
 
 
 def test_a_container_that_has_run_on_lxd_starts_here(peers: dict[str, Daemon]) -> None:
