@@ -22,7 +22,7 @@ _FEATURES = {
     "xattrs": ("--xattrs", "--filter=-x security.selinux"),
     "delete": ("--delete",),
     "compress": ("--compress", "--compress-level=2"),
-    "links": ("--hard-links", "--no-inc-recursive"),  # Else a file comes again that is there under a later name.
+    "links": ("--hard-links",),
     "acls": ("--acls",),
     "checksum": ("--checksum",),
 }
@@ -74,10 +74,14 @@ async def send(volume: Path, connection: Duplex, *, features: Collection[str] = 
         await _join(process, to_rsync, from_rsync, connection)
 
 
-async def receive(volume: Path, connection: Duplex, *, features: Collection[str] = ()) -> None:
-    """Fills a volume with what the other side sends. DriverError with rsync's words; what came until then stays."""
+async def receive(
+    volume: Path, connection: Duplex, *, features: Collection[str] = (), list_first: bool = False
+) -> None:
+    """Fills a volume with what the other side sends. DriverError with rsync's words; what came until then stays.
+    `list_first`: all names come before any file, so that none is sent that is there under another of its names."""
+    own = (_EXACT, "--no-inc-recursive") if list_first else (_EXACT,)
     async with jail.running(
-        *("rsync", *_RECEIVER, _EXACT, *_options(features), ".", "/volume/"),
+        *("rsync", *_RECEIVER, *own, *_options(features), ".", "/volume/"),
         name=f"receiving {volume}",
         writes={"/volume": volume},
         allowed=(0, _VANISHED),

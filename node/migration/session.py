@@ -255,7 +255,8 @@ class Sink:
         """Fills a volume with the next one of the source; a directory with the state of processes, if the `socket` is
         theirs."""
         files = Files(await self._sockets.get(socket), name, self._report)
-        await self._heeding(partial(rsync.receive, path, files, features=self._features))
+        has_links = "links" in self._features
+        await self._heeding(partial(rsync.receive, path, files, features=self._features, list_first=has_links))
 
     async def subvolumes(self) -> list[Subvolume]:
         """What the streams are that follow: the volumes of the snapshots, the oldest first, then that of the container.
