@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.namespaces import run
 from lxdnode.drivers.storage.btrfs import subvolumes
 from tests.harness.daemons import Cluster, unhurried, within
 
@@ -101,6 +102,16 @@ def test_what_was_restored_or_has_been_elsewhere_comes_back_whole(c1: Traveller)
     c1.move(1)
     c1.write("three")
     c1.move(3)
+
+
+def test_a_file_that_was_copied_since_does_not_travel(c1: Traveller) -> None:
+    c1.move(3)
+    folder = c1.cluster[3].mounted / "storage-pools/fast/containers/c1/rootfs/root"
+    run("cp", "--reflink=always", str(folder / "large"), str(folder / "copy"))
+    (folder / "large").unlink()
+    c1.files["copy"] = c1.files.pop("large")
+    assert c1.move(2) < SMALL
+    assert c1.move(3) < SMALL
 
 
 def test_a_damaged_base_costs_only_time(c1: Traveller) -> None:

@@ -65,6 +65,8 @@ class Place:
 
     async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
         """See `Sender.receive`. No volume is left when it fails."""
+        for base in list((self.path / OLD).glob("*")):
+            await trio.to_thread.run_sync(subvolumes.mark_received, base)
         received = await streams.receive(chunks, self.path, NEW, len(volumes))
         await self.pool.copy_volumes([self.volume(path) for path in received], volumes)
 

@@ -28,7 +28,8 @@ _CHILD = struct.Struct("QQ")
 _COUNT_AT, _DESCRIPTION_SIZE = 4088, 504
 _DESCRIPTION = struct.Struct("Q256sQQ")
 """The number of a subvolume, its name, the subvolume that it lies in, and the directory there."""
-_IDENTITY = struct.Struct("Q288x16s16s")
+_IDENTITY = struct.Struct("Q288x16s16s16sQ")
+_SET_RECEIVED, _RECEIVED = 0xC0C89425, struct.Struct("16sQ176x")
 _DESCRIBE_ALL, _FILE_SYSTEM = 0x8400941F, struct.Struct("16x16s992x")
 
 _HANDLE = struct.Struct("=IiQQI")
@@ -41,11 +42,14 @@ _STATX, _NO_LINK, _BIRTH = struct.Struct("80xqI164x"), 0x100, 0x800
 
 
 class Identity(NamedTuple):
-    """`parent`: the UUID of the subvolume of which this one is a snapshot, zeros for none."""
+    """`parent`: the UUID of the subvolume of which this one is a snapshot. `received`: that of the one which was
+    sent to make it. Both are zeros for none. `changed`: the transaction of its last change."""
 
     number: int
     uuid: bytes
     parent: bytes
+    received: bytes
+    changed: int
 
 
 def identify(path: Path) -> Identity:
@@ -101,6 +105,17 @@ def seal(path: Path) -> None:
     """Makes a subvolume read-only. DriverError."""
     with _failing(f"The btrfs subvolume {path} cannot be made read-only"), _opened(path) as descriptor:
         fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("Q", _READ_ONLY))
+
+
+def mark_received(path: Path) -> None:
+    """Lets a read-only subvolume that was sent from here pass for one that was received. `btrfs receive` copies data
+    only from such ones. DriverError."""
+    own = identify(path)
+    if not any(own.received):
+        with _failing(f"The btrfs subvolume {path} cannot be marked"), _opened(path) as descriptor:
+            _make_writable(descriptor)
+            fcntl.ioctl(descriptor, _SET_RECEIVED, _RECEIVED.pack(own.uuid, own.changed))
+        seal(path)
 
 
 def rename(path: Path, new: Path) -> None:
