@@ -3,12 +3,13 @@
 Owns what they mean here; refuses to send them. Their form is a table, from which the protobuf library works: generated
 code would be a second, unreadable copy of it."""
 
+from collections.abc import MutableSequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from lxdnode.drivers.host.idmap import Entry, IdMap
 from lxdnode.node.errors import NodeError
@@ -217,7 +218,16 @@ def _parse(name: str, data: bytes) -> Any:
         raise NodeError(f"The other server sent no {name}: {error}") from None
     if not message.IsInitialized():
         raise NodeError(f"The other server sent no whole {name}")
+    if _has_bytes(message):
+        raise NodeError(f"The other server sent a {name} with text that is no UTF-8")
     return message
+
+
+def _has_bytes(value: object) -> bool:
+    """The library gives bytes in the place of a text that it cannot decode."""
+    if isinstance(value, Message):
+        return any(_has_bytes(inner) for _field, inner in value.ListFields())
+    return any(map(_has_bytes, value)) if isinstance(value, MutableSequence) else isinstance(value, bytes)
 
 
 def _build() -> dict[str, Any]:

@@ -13,7 +13,7 @@ from lxdnode.drivers.images import metadata
 from lxdnode.node.containers.backups import tarballs
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.images import simplestreams
-from lxdnode.node.migration.messages import LARGEST, Header, encode_header
+from lxdnode.node.migration.messages import LARGEST, Header, Snapshot, encode_header
 from lxdnode.node.migration.session import Sink
 from lxdnode.node.wire import web
 from lxdnode.node.wire.web import Way
@@ -73,6 +73,12 @@ async def test_the_header_of_a_migration(size: int, words: str) -> None:
     async with loop_runs():
         with pytest.raises(NodeError, match=words):
             await Sink(cast(Any, Source(message)), print).hear()
+
+
+async def test_a_header_with_text_that_is_none() -> None:
+    message = encode_header(Header(snapshots=(Snapshot("one", {"user.key": "VALUE"}),)))
+    with pytest.raises(NodeError, match="no UTF-8"):
+        await Sink(cast(Any, Source(message.replace(b"VALUE", b"\xff" * 5))), print).hear()
 
 
 @pytest.mark.parametrize(
