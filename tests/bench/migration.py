@@ -1,5 +1,6 @@
 """`scripts/bench migration`: what a container with snapshots costs on its way to another server's pool on btrfs: as
-streams, from a pool on btrfs, and by rsync, from one that is a directory.
+streams, from a pool on btrfs, and by rsync, from one that is a directory. Then the servers become members of one
+cluster, and it moves from btrfs to btrfs, and back after a small change.
 
 Owns the container and the table; refuses to be the daemons."""
 
@@ -33,6 +34,10 @@ def main() -> int:
         for _ in range(options.rounds):
             for way, driver in POOLS.items():
                 found[way].append(_measure(cluster, driver, (options.size << 20) // FILE))
+        cluster.form(storage_pools=[{"name": "to", "driver": "btrfs"}])
+        for _ in range(options.rounds):
+            for way, figures in _move(cluster, (options.size << 20) // FILE).items():
+                found.setdefault(way, []).append(figures)
         print("| way | seconds | MiB sent | MiB taken there |\n|---|---|---|---|")
         for way, rounds in found.items():
             seconds, sent, taken = (median(column) for column in zip(*rounds, strict=True))
@@ -55,26 +60,45 @@ def _join(cluster: Cluster) -> None:
 
 
 def _measure(cluster: Cluster, driver: str, files: int) -> tuple[float, ...]:
-    """Seconds, bytes that were sent, and bytes that are taken there, for a container of which a twentieth is
-    written anew after each snapshot."""
     one, other = cluster.members
     one.lxc("storage", "create", "from", driver)
-    other.lxc("storage", "create", "to", "btrfs", "size=4GiB")
+    other.lxc("storage", "create", "to", "btrfs")
     one.lxc("init", "bb", "c", "--storage", "from")
-    for number in range(files):
-        _write(one, number)
-    for snapshot in range(SNAPSHOTS):
-        one.lxc("snapshot", "c", f"s{snapshot}")
-        for number in range(files // 20):
-            _write(one, number)
-    before, began = cluster.switch.passed(1), time.monotonic()
-    one.lxc("copy", f"{one.name}:c", f"{other.name}:c", "--storage", "to", timeout=600)
-    seconds, sent = time.monotonic() - began, cluster.switch.passed(1) - before
-    taken = other.get("/1.0/storage-pools/to/resources")["space"]["used"]
+    _fill(one, files)
+    figures = _timed(cluster, other, "copy", f"{one.name}:c", f"{other.name}:c", "--storage", "to")
     for server, pool in ((one, "from"), (other, "to")):
         server.lxc("delete", "c")
         server.lxc("storage", "delete", pool)
-    return seconds, sent, taken
+    return figures
+
+
+def _move(cluster: Cluster, files: int) -> dict[str, tuple[float, ...]]:
+    one, other = cluster.members
+    one.lxc("init", "bb", "c", "--storage", "to", "--target", one.name)
+    _fill(one, files)
+    there = _timed(cluster, other, "move", "c", "--target", other.name)
+    _write(one, 0)
+    back = _timed(cluster, one, "move", "c", "--target", one.name)
+    one.lxc("delete", "c")
+    return {"move to a member": there, f"move back, {FILE >> 20} MiB changed": back}
+
+
+def _fill(server: Daemon, files: int) -> None:
+    """A twentieth of the files is written anew after each snapshot."""
+    for number in range(files):
+        _write(server, number)
+    for snapshot in range(SNAPSHOTS):
+        server.lxc("snapshot", "c", f"s{snapshot}")
+        for number in range(files // 20):
+            _write(server, number)
+
+
+def _timed(cluster: Cluster, target: Daemon, *words: str) -> tuple[float, ...]:
+    """Of a command of `lxc`: seconds, bytes that were sent, and bytes that are taken at the target."""
+    before, began = cluster.switch.passed(1), time.monotonic()
+    cluster[1].lxc(*words, timeout=600)
+    seconds, sent = time.monotonic() - began, cluster.switch.passed(1) - before
+    return seconds, sent, target.get("/1.0/storage-pools/to/resources")["space"]["used"]
 
 
 def _write(server: Daemon, number: int) -> None:

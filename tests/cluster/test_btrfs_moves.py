@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.namespaces import run
 from lxdnode.drivers.storage.btrfs import subvolumes
 from tests.harness.daemons import Cluster, unhurried, within
+from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
 LARGE, SMALL = 20 << 20, 1 << 20
