@@ -34,5 +34,5 @@ def unmappable(folder: Path) -> Iterator[Path]:
     with overlay(folder) as merged, ExitStack() as stack:
         with suppress(DriverError):  # An older kernel.
             idmap.mount(merged, merged, (idmap.Entry(True, True, 0, 0, 2**32 - 1),))
-            stack.callback(subprocess.run, ["umount", "-l", merged], check=True)
+            stack.callback(subprocess.run, ["umount", "-l", str(merged)], check=True)
         yield merged
