@@ -20,7 +20,7 @@ from tests.harness.scene import Scene, look_below
 C1 = "/1.0/containers/c1"
 FILES = (
     *COMMON,
-    *(f"node/containers/moves/{name}.py" for name in ("passes", "returns", "transfers")),
+    *(f"node/containers/moves/{name}.py" for name in ("passes", "endings", "transfers")),
     "node/storage/streams.py",
     *(f"drivers/storage/btrfs/{name}.py" for name in ("bases", "places", "streams")),
     "drivers/storage/stream.py",
