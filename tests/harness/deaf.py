@@ -114,13 +114,13 @@ def hold_lock(target: str) -> None:
 
 def _wait_for_room(directory: str, requests: int) -> None:
     """Has a process make something in a directory that somebody lists. Not a thread: it could not be killed, and
-    `requests` would not end."""
+    `requests` would not end. Newer kernels do not let it wait in control groups: it ends there."""
     child = os.fork()
     if not child:
         os.close(requests)
         Path(directory, "new").mkdir()
         os._exit(0)
-    while ") D " not in Path(f"/proc/{child}/stat").read_text():
+    while Path(f"/proc/{child}/stat").read_text().rpartition(") ")[2][0] not in "DZ":
         time.sleep(0.001)
 
 
