@@ -28,7 +28,7 @@ def test_no_process_of_the_host_can_be_seized_before_it_is_the_command(guest: Gu
         assert attacker.stdout is not None
         assert attacker.stdout.readline() == "ready\n"
         while attacker.poll() is None:
-            command = {"command": ["true"], "wait-for-websocket": False, "interactive": False}
+            command = {"command": ["sleep", "0.02"], "wait-for-websocket": False, "interactive": False}
             guest.server.post(f"{guest.url}/exec", command)
         seized = attacker.stdout.read().splitlines()
     assert "/bin/busybox" in seized  # It was fast enough for commands at least.
