@@ -11,9 +11,8 @@ from lxdnode.raft import membership, segments, snapshot
 from lxdnode.raft.archive import Archive
 from lxdnode.raft.changes import Change, Recent, Reset
 from lxdnode.raft.core import Core, Message
-from lxdnode.raft.disk import Disk, is_full, read_needed
+from lxdnode.raft.disk import Disk, is_full
 from lxdnode.raft.election import Election
-from lxdnode.raft.framing import Damaged
 from lxdnode.raft.guard import Guard
 from lxdnode.raft.halt import Halt
 from lxdnode.raft.journal import FOUND, SEGMENT_LIMIT, Batch
@@ -101,20 +100,10 @@ class Driver:
             self.core.campaign()  # nobody else could lead
 
     def _load_snapshot(self) -> tuple[State, int]:
-        name = snapshot.newest(self._disk)
-        if name is None:
-            if self.journal.base != segments.FIRST_INDEX:
-                raise Damaged(
-                    f"the journal begins behind index {self.journal.base} and there is no snapshot: remove this member "
-                    "from the cluster and join again; when no other member is left, restore a backup"
-                )
+        found = snapshot.load(self._disk, self.journal)
+        if found is None:
             return State(index=segments.FIRST_INDEX), 0
-        head, state = snapshot.decode(read_needed(self._disk, name), name)
-        own = self.journal.identity
-        if (head.identity.cluster, head.identity.epoch) != (own.cluster, own.epoch):
-            raise Damaged(
-                f"{name} is of cluster {head.identity.cluster}, epoch {head.identity.epoch}; the journal is not"
-            )
+        name, head, state = found
         if "aligned" not in self._off:
             self.journal.align(head.index, head.term, head.members)
         snapshot.remove_others(self._disk, name)

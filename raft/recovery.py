@@ -14,7 +14,7 @@ import msgspec
 
 from lxdnode.raft import archive, segments, snapshot
 from lxdnode.raft.archive import Archived, Chunk
-from lxdnode.raft.disk import Directory, Disk, read_needed
+from lxdnode.raft.disk import Directory, Disk
 from lxdnode.raft.framing import Damaged, NewerFormat
 from lxdnode.raft.journal import Head, Identity, Journal
 from lxdnode.raft.snapshot import UNFINISHED, SnapshotHead, name_of
@@ -77,8 +77,8 @@ def read(directory: Path) -> Contents:
     disk = _Reader(directory)
     journal, _files = segments.load(disk)
     state = State(index=journal.base)
-    if (name := snapshot.newest(disk)) is not None:
-        head, state = snapshot.decode(read_needed(disk, name), name)
+    if (found := snapshot.load(disk, journal)) is not None:
+        _name, head, state = found
         journal.align(head.index, head.term, head.members)
     known = max((chunk.index for chunk in next(archive.backwards(disk), [])), default=0)
     after, at, told = max(known, state.index), 0.0, list[Archived]()

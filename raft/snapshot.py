@@ -10,9 +10,10 @@ import msgspec
 from immutables import Map
 
 from lxdnode.raft.answers import AnswerRow, Answers
-from lxdnode.raft.disk import Disk, discard
+from lxdnode.raft.disk import Disk, discard, read_needed
 from lxdnode.raft.framing import Damaged, NewerFormat, frame, payloads
-from lxdnode.raft.journal import FORMAT, Identity
+from lxdnode.raft.journal import FORMAT, Identity, Journal
+from lxdnode.raft.segments import FIRST_INDEX
 from lxdnode.raft.state import Document, Group, State
 from lxdnode.raft.transaction import LEVEL, Members
 from lxdnode.raft.worker import Worker
@@ -60,6 +61,22 @@ def names(disk: Disk) -> list[str]:
 
 def newest(disk: Disk) -> str | None:
     return max(names(disk), default=None)
+
+
+def load(disk: Disk, journal: Journal) -> tuple[str, SnapshotHead, State] | None:
+    """The newest one and its name; None for a journal that needs none. Damaged when it is missing or foreign."""
+    name = newest(disk)
+    if name is None:
+        if journal.base != FIRST_INDEX:
+            raise Damaged(
+                f"the journal begins behind index {journal.base} and there is no snapshot: remove this member "
+                "from the cluster and join again; when no other member is left, restore a backup"
+            )
+        return None
+    head, state = decode(read_needed(disk, name), name)
+    if (head.identity.cluster, head.identity.epoch) != (journal.identity.cluster, journal.identity.epoch):
+        raise Damaged(f"{name} is of cluster {head.identity.cluster}, epoch {head.identity.epoch}; the journal is not")
+    return name, head, state
 
 
 def remove_others(disk: Disk, kept: str) -> None:

@@ -129,3 +129,18 @@ async def test_a_recovery_by_mistake_is_undone_when_the_others_start_again(
     await within(10, lambda: cluster.leader is not None)
     log = cluster.logs[1]
     assert isinstance(await log.commit(put(log.state, "after", b"")), Committed)
+
+
+@pytest.mark.parametrize("words", ["there is no snapshot", "the journal is not"])
+async def test_a_store_without_its_own_snapshot_is_damaged(tmp_path: Path, nursery: trio.Nursery, words: str) -> None:
+    """Else it passes `lxd-node store verify`, though no daemon starts on it."""
+    await filled(tmp_path / "raft", nursery, 3)
+    contents = recovery.read(tmp_path / "raft")
+    for epoch in (2, 3):
+        recovery.renew(tmp_path / str(epoch), contents, epoch, put(contents.state, "renewed", b"yes"))
+    own, foreign = sorted(tmp_path.glob("[23]/snapshot-*"))
+    own.unlink()
+    if words == "the journal is not":
+        foreign.rename(own)
+    with pytest.raises(Damaged, match=words):
+        recovery.read(own.parent)
