@@ -50,7 +50,7 @@ def encode(message: Message) -> bytes:
 def _decode(body: bytearray) -> Message:
     try:
         return _decoder.decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except Exception as error:  # msgspec lets through what Python raises: for a text, a date, a depth
         raise trio.BrokenResourceError(f"a frame that is no message: {error}") from error
 
 

@@ -243,7 +243,11 @@ async def test_who_was_removed_does_not_hold_up_the_others() -> None:
             await Side(1).transport.dismiss(ours, 2, {"type": "removed"})
 
 
-@pytest.mark.parametrize("value", [b"\xa1\xff", b"\x91" * 4000 + b"\x00"], ids=["no-utf8", "nested"])
+@pytest.mark.parametrize(
+    "value",
+    [b"\xa1\xff", b"\x91" * 4000 + b"\x00", bytes.fromhex("c70cff 3b9ac9ff 0000003afff4417f")],
+    ids=["no-utf8", "nested", "year-10000"],
+)
 async def test_a_hello_that_cannot_be_read_ends_its_stream_and_nothing_else(value: bytes) -> None:
     ours, theirs = _pair()
     hello = b"\x81\xa4type" + value
