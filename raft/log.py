@@ -5,6 +5,7 @@ Owns the trio side of the driver: when it steps, who waits for it, and the threa
 import random
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import ClassVar, Self
 
@@ -376,12 +377,11 @@ class Log:
 
     def _close(self) -> None:
         """End the threads. After a cancellation, not a failure, what is left is written."""
-        for worker in self._workers:
-            worker.close()
         try:
+            with closing(self._workers[0]), closing(self._workers[1]):
+                for worker in self._workers if self._ends_well else ():
+                    worker.collect_all()  # while they run: who hears that a job is done may submit the next
             if self._ends_well:
-                for worker in self._workers:
-                    worker.collect()
                 self._driver.finish()
         finally:
             self._disk.close()

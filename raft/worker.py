@@ -47,6 +47,13 @@ class ThreadWorker:
         with suppress(BlockingIOError):
             os.eventfd_read(self.descriptor)
 
+    def collect_all(self) -> None:
+        """Blocks until what was submitted is done, and collects it."""
+        reached = threading.Event()
+        self.submit(reached.set, lambda _failure: None)
+        reached.wait()
+        self.collect()
+
     def close(self) -> None:
         """Finish what was submitted and end the thread."""
         if self._thread.is_alive():

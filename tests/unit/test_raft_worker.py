@@ -6,7 +6,9 @@ from pathlib import Path
 
 import trio
 
+from lxdnode.raft import recovery
 from lxdnode.raft.log import Log
+from lxdnode.raft.snapshots import Limits
 from tests.harness.changes import member_put
 from tests.harness.logs import CLUSTER, Cluster, change, put
 
@@ -26,3 +28,15 @@ async def test_a_log_that_is_woken_for_nothing_goes_on(tmp_path: Path, nursery: 
         nursery.start_soon(hear_first, os.dup(worker.descriptor))
     for number in range(30):
         assert await log.commit(change(log, put(str(number))))
+
+
+async def test_a_log_ends_in_good_order_while_a_snapshot_is_written(tmp_path: Path) -> None:
+    async with trio.open_nursery() as nursery:
+        await nursery.start(Log.create(tmp_path, cluster=CLUSTER, initial=change(None, member_put(1, voter=True))).run)
+        nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        log = Log.open(tmp_path, limits=Limits(snapshot_bytes=10_000))
+        await nursery.start(log.run)
+        await log.commit(change(log, *(put(str(number)) for number in range(2000))))
+        nursery.cancel_scope.cancel()
+    assert recovery.read(tmp_path).commit == log.state.index
