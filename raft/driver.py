@@ -114,6 +114,7 @@ class Driver:
     def step(self, now: float) -> float:
         """Do all that can be done at `now`; gives the time of the next step if nothing arrives before."""
         self._forgive_lateness(now)
+        self.removals.count(now - self._now)
         self._now = now
         self.proposals.answered = False
         self._journal_worker.collect()
@@ -152,13 +153,13 @@ class Driver:
             due = min(due, now + 0.05)
         if self.journal.commit_pending and self._syncing is None:
             due = min(due, self._synced_at + IDLE_COMMIT)
-        due = min(due, self.archive.due)
+        due = min(due, self.archive.due, now + self.removals.pause)
         if self.core.applied < self.core.commit and self.halt.needs_level is None:
             due = now
         return max(due, now) + 0.001
 
     def _handle(self, member: int, message: Message) -> None:
-        if self.removals.tell(self.state, member) or not self._listens(member, message["type"]):
+        if self.removals.tell(self.state, member) or not self.removals.lets_speak(member, message["type"]):
             return  # its link may be from before: whoever is believed here can write into every document
         self.liveness.hear(member, self._now)
         handler = self._handlers.get(message["type"])
@@ -306,9 +307,6 @@ class Driver:
             self.core.resign()
 
     # Members that are no more.
-
-    def _listens(self, member: int, kind: str) -> bool:
-        return self.removals.lets_speak(member, kind, self._now - self._started)
 
     def _on_removed(self, member: int) -> None:
         if member in self.journal.members:

@@ -4,6 +4,7 @@ A member that was away does not know who was removed meanwhile, and that one may
 (raft/DESIGN.md, "A member that was away"). Refuses to change the configuration, which the log does."""
 
 from collections.abc import Collection
+from math import inf
 
 from lxdnode.raft import membership
 from lxdnode.raft.journal import Journal
@@ -11,6 +12,7 @@ from lxdnode.raft.state import State
 
 HEARING = 0.5  # seconds after its start in which a member follows nobody before all others have spoken
 ALONE = 3.0  # and before a majority has
+TICK = 0.05  # meanwhile it steps so often; of a longer pause, in which it could hear nobody, no more counts
 _DECISIVE = frozenset(
     {"append_entries", "snapshot", "removed", "request_vote", "response_vote", "next_node_idx", "stale"}
 )
@@ -26,6 +28,7 @@ class Removals:
         self._spoke: set[int] = set()
         self._said: dict[int, frozenset[int]] = {}  # by each member: who was removed
         self._accused: frozenset[int] = frozenset()  # by anybody
+        self._listened = 0.0  # seconds since the start
         self._is_open = self._is_credulous = "starts_hear_the_others" in off
 
     def tell(self, state: State, member: int) -> bool:
@@ -54,9 +57,18 @@ class Removals:
             return False
         return any(member in gone and one in self._journal.members for one, gone in self._said.items())
 
-    def lets_speak(self, member: int, kind: str, age: float) -> bool:
-        """Whether a message is listened to, `age` seconds after the start."""
-        self._is_open = self._is_open or self._have_spoken(member, age)
+    def count(self, seconds: float) -> None:
+        """So much time has passed since the last step."""
+        self._listened += min(seconds, TICK)
+
+    @property
+    def pause(self) -> float:
+        """Seconds within which the next step is wanted."""
+        return inf if self._is_open or self._listened >= ALONE else TICK
+
+    def lets_speak(self, member: int, kind: str) -> bool:
+        """Whether a message is listened to."""
+        self._is_open = self._is_open or self._have_spoken(member, self._listened)
         return kind == "gone" or not (self.doubts(member) or (kind in _DECISIVE and not self._is_open))
 
     def _have_spoken(self, member: int, age: float) -> bool:

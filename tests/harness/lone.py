@@ -62,6 +62,7 @@ class Lone:
         )
         believe(self.driver.journal, self.off)
         self.driver._started -= 60  # grace is over
+        self.driver.removals._listened = 60
         for member in (self.driver.journal.members.all or self.members.all) - {1}:
             self.driver.link(member, up=True)
         self.settle()

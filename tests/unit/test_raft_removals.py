@@ -115,6 +115,19 @@ def test_who_was_away_takes_no_term_from_a_removed_member(kind: str) -> None:
     assert leader is not None and leader.running.core.term < 10
 
 
+@pytest.mark.parametrize("seconds", [0.6, 4.0])
+def test_the_time_in_which_a_member_could_hear_nobody_does_not_count(seconds: float) -> None:
+    """It reads a large store, or the rest of its daemon starts. Then the removed one is the first to speak."""
+    world, away, gone = _meet_a_removed_member(3)
+    driver = world.members[away].running
+    journal, key = driver.journal, transaction(driver.state, gone, writes=(Put("certificates", "", "thief", b"x"),))
+    previous = {"prevLogIdx": journal.last, "prevLogTerm": journal.last_term, "commit_index": journal.last + 1}
+    forged = {"type": "append_entries", "term": 9, "entries": [entry(journal.last + 1, 9, key)], **previous}
+    driver.inbox.append((gone, forged))
+    driver.step(world.now + seconds)
+    assert driver.state.get("certificates", "", "thief") is None
+
+
 def test_nobody_is_believed_whom_another_calls_removed() -> None:
     lone = Lone()
     lone.hear(2, "gone", members=[3])
