@@ -14,7 +14,7 @@ import msgspec
 from lxdnode.node.errors import Invalid
 from lxdnode.node.settings.keys import SECRETS
 from lxdnode.node.settings.records import SETTINGS
-from lxdnode.node.store.documents import NAMES, View, names_group
+from lxdnode.node.store.documents import NAMES, RECEIPTS, View, names_group
 from lxdnode.raft import archive
 from lxdnode.raft.archive import Archived, Chunk
 from lxdnode.raft.disk import Disk
@@ -210,6 +210,7 @@ def render(index: int, place: int, transaction: Transaction, before: Iterable[by
         [
             Alteration(_key(write), _shown(write, old), _shown(write, write.value if isinstance(write, Put) else None))
             for write, old in zip(transaction.writes, before, strict=True)
+            if write.table != RECEIPTS.name
         ],
         [{"action": one.action, "source": one.source, "context": one.context} for one in transaction.events],
     )

@@ -12,7 +12,7 @@ from lxdnode.node.errors import Invalid
 from lxdnode.node.history.entries import HIDDEN, LARGE, Found, ask, find
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.settings.records import CLUSTER, SETTINGS, Setting
-from lxdnode.node.store.documents import Draft, View
+from lxdnode.node.store.documents import RECEIPTS, Draft, Mark, View
 from lxdnode.raft.archive import Archived, Chunk, Files
 from lxdnode.raft.state import State, apply
 from lxdnode.raft.transaction import LEVEL, encode, pack
@@ -139,3 +139,12 @@ def test_gaps_are_told_where_they_are(told: Told) -> None:
 def test_a_wrong_question_is_refused(told: Told, values: dict[str, str]) -> None:
     with pytest.raises(Invalid, match=next(iter(values))):
         told.ask(**values)
+
+
+def test_receipts_are_not_shown(told: Told) -> None:
+    def rule(draft: Draft) -> None:
+        draft.put(RECEIPTS, "id", Mark(), "1")
+        _profile("a", "new")(draft)
+
+    told.change(rule)
+    assert [change.key for change in told.ask(limit="1").entries[0].changes] == ["profiles//id-a"]
