@@ -192,6 +192,8 @@ class App(QuartTrio):
             response = await self.while_connected(partial(route.handler, call), receive)
             return response or responses.error(503, "the daemon is shutting down")
         async with self._slots.take(call.caller) as slot:
+            if not self.node.trust.may_send(call.caller):  # It may have waited for long.
+                raise Forbidden
             call.work_in(slot)
             return cast(Response, await route.handler(call))
 

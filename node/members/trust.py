@@ -159,8 +159,8 @@ class Trust:
         return kind != "member" or self.member_of(caller.peer.fingerprint) != 0
 
     def may_send(self, caller: Caller) -> bool:
-        """Whether more of the body of a request is taken. A member that passes one on judges its client itself: this
-        one may not know that client yet."""
+        """Whether a request goes on that has waited for its slot or its body. A member that passes one on judges its
+        client itself: this one may not know that client yet."""
         return self.lasts(caller) if caller.member is None else not self._is_of_removed_member(caller)
 
     def _is_of_removed_member(self, caller: Caller) -> bool:

@@ -6,6 +6,7 @@ from pathlib import Path
 import h11
 import msgspec
 import pytest
+import trio
 from quart.wrappers import Response
 
 from lxdnode.api.access import AUTHOR
@@ -40,6 +41,29 @@ async def test_a_body_that_was_held_back_until_the_trust_ended_is_refused(tmp_pa
         await client.send(h11.Data(data=body), h11.EndOfMessage())
         assert (await client.answer()).status == 403
         assert (await site.ask("GET", "/1.0/certificates")).metadata == []
+
+
+async def test_a_request_that_has_waited_for_its_slot_until_the_trust_ended_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A member can fill the slots of members itself."""
+    free, done = trio.Event(), list[Call]()
+
+    @route("POST", "/work")
+    async def work(call: Call) -> Response:
+        done.append(call)
+        await free.wait()
+        return sync(None)
+
+    monkeypatch.setattr("lxdnode.api.access._MEMBERS", 1)
+    async with cluster(tmp_path, 2, routes_of(work=work)) as (site, other):
+        clients = [await site.dial(other.node.own) for _ in range(2)]
+        for client in clients:
+            await client.send(h11.Request(method="POST", target="/work", headers=[("host", "l")]), h11.EndOfMessage())
+        await within(5, lambda: site.server.busy == 2 and len(done) == 1)
+        await _remove(site, "m2")
+        free.set()
+        assert sorted([(await client.answer()).status for client in clients]) == [200, 403]
 
 
 async def test_a_secret_that_a_member_got_in_the_name_of_another_ends_with_the_member(tmp_path: Path) -> None:
