@@ -53,6 +53,8 @@ async def _step(node: Node, cluster: Membership, own: Log) -> None:
         if isinstance(change, membership.HandOver):
             await own.hand_over()
             break
+        if not change.voter and not _can_spare(own, change.member):
+            break
         await node.store.transact(partial(_vote, change=change), author=AUTHOR, request=REQUEST)
     for number in [number for number, age in own.liveness().items() if age > JOIN_LIMIT]:
         await node.store.transact(partial(cluster.forget_join, number=number), author=AUTHOR, request=REQUEST)
@@ -63,13 +65,25 @@ def _situation(node: Node, own: Log) -> tuple[int, set[int], frozenset[int]]:
     just now: a vote for one that has just died would cost the quorum. Who has one may be away for a restart. One whose
     disk takes nothing is as good as away."""
     status, ages = own.status(), own.liveness()
-    present = {number for number in status.connected if ages.get(number, PROMOTE_WITHIN) < PROMOTE_WITHIN}
     patient = {number for number in status.members.voters if ages.get(number, REPLACE_AFTER) < REPLACE_AFTER}
     return (
         node.settings.number("cluster.max_voters"),
-        (present | patient) - own.stuck_members(),
+        (_present(own) | patient) - own.stuck_members(),
         own.caught_up_members(),
     )
+
+
+def _present(own: Log) -> set[int]:
+    """This member, and those that are linked and were heard just now."""
+    ages = own.liveness()
+    heard = {number for number in own.status().connected if ages.get(number, PROMOTE_WITHIN) < PROMOTE_WITHIN}
+    return heard | {own.identity.member}
+
+
+def _can_spare(own: Log, voter: int) -> bool:
+    """Whether most of the other voters are there. One that has just failed must come back, or lose its vote, first."""
+    others = set(own.status().members.voters) - {voter}
+    return 2 * len(others & _present(own)) > len(others)
 
 
 def _vote(draft: Draft, change: membership.VoteChange) -> None:
