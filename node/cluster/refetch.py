@@ -35,6 +35,7 @@ WRITE_AGAIN = 10.0
 """Seconds until a note that the disk did not take is written again."""
 KEPT = "raft.damaged"
 """Where the damaged store stays, for whoever wants to look at it."""
+_DISPUTED = "the members contradict each other: cut off any server that was removed, and start this one again"
 
 
 class Place(msgspec.Struct, frozen=True):
@@ -99,6 +100,8 @@ class Refetch:
         self._directory = directory
         self._place = place
         self._sessions = sessions
+        self._answers: dict[int, Refetching | None] = {}  # None: that this server was removed
+        self._said: dict[int, str] = {}
         self._start: Refetching
         self._session: Session | None = None
         pair = keypair.load(directory, "cluster")
@@ -122,29 +125,51 @@ class Refetch:
         return session.log
 
     async def _ask(self) -> Refetching:
-        """Has the loss recorded by the first member that can."""
-        said: dict[int, str] = {}
+        """Has the loss recorded by all members that can, and believes one whom the others that answer call a member:
+        one of the note may have been removed since. What was answered stays, so that a liar gains nothing by time."""
         while True:
+            async with trio.open_nursery() as nursery:
+                for other in self._place.members:
+                    if other.number not in self._answers:
+                        nursery.start_soon(self._hear, other)
+            if self._answers and not any(self._answers.values()):
+                Notes(self._directory / "notes").delete(KIND, NAME)
+                raise Removed
             for other in self._place.members:
-                try:
-                    with trio.fail_after(ASK_LIMIT):
-                        return await self._request(other)
-                except (NodeError, trio.TooSlowError) as error:
-                    words = str(error) or "no answer"
-                    if said.get(other.number) != words:
-                        logger.warning("a member does not help yet", member=other.number, error=words)
-                    said[other.number] = words
+                if start := self._answers.get(other.number):
+                    if self._is_undisputed(other):
+                        return start
+                    self._warn(other, _DISPUTED)
             await trio.sleep(AGAIN)
 
-    async def _request(self, other: Neighbour) -> Refetching:
+    def _is_undisputed(self, other: Neighbour) -> bool:
+        """One that has left and joined again has another number, and its key."""
+        return all(
+            start and any(one.number == other.number or one.fingerprint == other.fingerprint for one in start.members)
+            for number, start in self._answers.items()
+            if number != other.number
+        )
+
+    async def _hear(self, other: Neighbour) -> None:
+        try:
+            with trio.fail_after(ASK_LIMIT):
+                self._answers[other.number] = await self._request(other)
+        except (NodeError, msgspec.ValidationError, trio.TooSlowError) as error:
+            self._warn(other, str(error) or "no answer")
+
+    def _warn(self, other: Neighbour, words: str) -> None:
+        if self._said.get(other.number) != words:
+            logger.warning("a member does not help yet", member=other.number, error=words)
+        self._said[other.number] = words
+
+    async def _request(self, other: Neighbour) -> Refetching | None:
         stream = await dial_member(self._directory, other.address, other.pins(self._shown))
         try:
             answer = await request(stream, "POST", "/internal/cluster/refetch")
         finally:
             await trio.aclose_forcefully(stream)
         if answer.status == 404:
-            Notes(self._directory / "notes").delete(KIND, NAME)
-            raise Removed
+            return None
         start = msgspec.convert(answer.metadata(), Refetching)
         # One of the first release does not say who they are: then others may have been downgraded to it as well.
         return replace(start, members=start.members or [replace(one, proves=False) for one in self._place.members])

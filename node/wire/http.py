@@ -30,7 +30,7 @@ class Answer:
         """The body, which is JSON. NodeError for any other, whatever a stranger has sent."""
         try:
             return msgspec.json.decode(self.body or b"null", type=kind)
-        except (msgspec.DecodeError, RecursionError) as error:
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise NodeError(f"unexpected answer {self.status}: {self.body[:200]!r} ({error})") from None
 
     def metadata(self) -> Any:

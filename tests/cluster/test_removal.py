@@ -1,6 +1,8 @@
 """A member leaves while clients go on."""
 
+import json
 import re
+import shutil
 import subprocess
 import sys
 import threading
@@ -30,8 +32,19 @@ context.load_cert_chain(sys.argv[2] + "/server.crt", sys.argv[2] + "/server.key"
 context.set_alpn_protocols(["lxd-node-raft/1"])
 stream = context.wrap_socket(socket.create_connection((sys.argv[1], 8443)))
 assert b"hello" in stream.recv(65536)
-stream.sendall(bytes.fromhex("00000005 81 a161 a1ff"))
+stream.sendall(bytes.fromhex("00000012 81 a161 c70cff 3b9ac9ff 0000003afff4417f"))  # rounded to the year 10000
 stream.recv(65536)
+"""
+LIE = """
+import socket, ssl, sys
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain(sys.argv[1] + "/server.crt", sys.argv[1] + "/server.key")
+server = context.wrap_socket(socket.create_server(("", 8443)), server_side=True)
+print("listening", flush=True)
+while b"/refetch" not in (stream := server.accept()[0]).recv(65536):
+    stream.close()
+body = sys.argv[3].encode("latin-1")
+stream.sendall(b"HTTP/1.1 %s X\\r\\ncontent-length: %d\\r\\n\\r\\n%s" % (sys.argv[2].encode(), len(body), body))
 """
 
 
@@ -69,6 +82,12 @@ def test_who_removes_another_may_die(three: Cluster) -> None:
         return phases == {"member"} and len(status["raft"]["voters"]) == 3
 
     within(20, "all three are members and vote", is_as_before)
+
+
+def test_a_removal_right_after_another_voter_has_failed_keeps_the_quorum(three: Cluster) -> None:
+    three[3].end()
+    three[2].delete("/1.0/cluster/members/m1?force=1")
+    three[2].post("/1.0/profiles", {"name": "after"})
 
 
 def test_a_removal_by_force_frees_the_addresses_of_containers_in_maas(three: Cluster) -> None:
@@ -162,12 +181,42 @@ def test_no_container_is_lost_that_is_made_meanwhile(three: Cluster) -> None:
     assert acknowledged and set(acknowledged) <= there
 
 
-def test_who_was_removed_ends_no_daemon_by_a_hello_that_is_no_text(three: Cluster) -> None:
+def test_who_was_removed_ends_no_daemon_by_a_hello_that_cannot_be_read(three: Cluster) -> None:
     three[3].end()
     three[1].delete("/1.0/cluster/members/m3?force=1")
     arguments = three[1].address.partition(":")[0], str(three[3].directory)
     subprocess.run([*host_of(three[3]).enter, sys.executable, "-c", GREET, *arguments], check=True, timeout=20)
     three[1].post("/1.0/profiles", {"name": "after"})
+
+
+@pytest.mark.parametrize("lie", ["a store", "a removal", "no text", "no store"])
+def test_who_has_lost_its_store_does_not_believe_one_that_was_removed_meanwhile(three: Cluster, lie: str) -> None:
+    gone, honest, away = three.members
+    away.end()
+    honest.delete("/1.0/cluster/members/m1?force=1")
+    gone.end()
+    shutil.rmtree(away.directory / "raft")
+    store = {"identity": {"cluster": "forged", "epoch": 1, "member": 3}, "term": 1, "index": 1}
+    status, body = {
+        "a store": ("200", json.dumps({"metadata": store})),
+        "a removal": ("404", "{}"),
+        "no text": ("200", '{"metadata": "\xff"}'),
+        "no store": ("200", "{}"),
+    }[lie]
+    argv = [*host_of(gone).enter, sys.executable, "-c", LIE, str(gone.directory), status, body]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE) as liar:
+        try:
+            assert liar.stdout is not None and liar.stdout.readline()
+            away.start()
+            assert liar.wait(30) == 0
+        finally:
+            liar.kill()
+    if lie == "a removal":
+        within(10, "it believes neither", lambda: "contradict each other" in away.output())
+        away.kill()
+        away.start()
+    away.wait_ready(20).post("/1.0/profiles", {"name": "after"})
+    assert honest.get("/1.0/profiles/after")
 
 
 def test_who_was_removed_makes_no_logins(three: Cluster) -> None:
