@@ -9,6 +9,7 @@ from lxdnode.raft import recovery
 from lxdnode.raft.errors import NotProposed, OutcomeUnknown, Superseded
 from lxdnode.raft.framing import Damaged
 from lxdnode.raft.log import Log
+from lxdnode.raft.snapshot import name_of
 from lxdnode.raft.state import State
 from lxdnode.raft.transaction import Committed, Expect, Put, Transaction
 from tests.harness.changes import member_put, transaction
@@ -138,7 +139,7 @@ async def test_a_store_without_its_own_snapshot_is_damaged(tmp_path: Path, nurse
     contents = recovery.read(tmp_path / "raft")
     for epoch in (2, 3):
         recovery.renew(tmp_path / str(epoch), contents, epoch, put(contents.state, "renewed", b"yes"))
-    own, foreign = sorted(tmp_path.glob("[23]/snapshot-*"))
+    own, foreign = (tmp_path / epoch / name_of(contents.state.index + 1) for epoch in "23")
     own.unlink()
     if words == "the journal is not":
         foreign.rename(own)
