@@ -11,9 +11,8 @@ from lxdnode.raft import membership, segments, snapshot
 from lxdnode.raft.archive import Archive
 from lxdnode.raft.changes import Change, Recent, Reset
 from lxdnode.raft.core import Core, Message
-from lxdnode.raft.disk import Disk, is_full, read_needed
+from lxdnode.raft.disk import Disk, is_full
 from lxdnode.raft.election import Election
-from lxdnode.raft.framing import Damaged
 from lxdnode.raft.guard import Guard
 from lxdnode.raft.halt import Halt
 from lxdnode.raft.journal import FOUND, SEGMENT_LIMIT, Batch
@@ -101,20 +100,10 @@ class Driver:
             self.core.campaign()  # nobody else could lead
 
     def _load_snapshot(self) -> tuple[State, int]:
-        name = snapshot.newest(self._disk)
-        if name is None:
-            if self.journal.base != segments.FIRST_INDEX:
-                raise Damaged(
-                    f"the journal begins behind index {self.journal.base} and there is no snapshot: remove this member "
-                    "from the cluster and join again; when no other member is left, restore a backup"
-                )
+        found = snapshot.load(self._disk, self.journal)
+        if found is None:
             return State(index=segments.FIRST_INDEX), 0
-        head, state = snapshot.decode(read_needed(self._disk, name), name)
-        own = self.journal.identity
-        if (head.identity.cluster, head.identity.epoch) != (own.cluster, own.epoch):
-            raise Damaged(
-                f"{name} is of cluster {head.identity.cluster}, epoch {head.identity.epoch}; the journal is not"
-            )
+        name, head, state = found
         if "aligned" not in self._off:
             self.journal.align(head.index, head.term, head.members)
         snapshot.remove_others(self._disk, name)
@@ -125,6 +114,7 @@ class Driver:
     def step(self, now: float) -> float:
         """Do all that can be done at `now`; gives the time of the next step if nothing arrives before."""
         self._forgive_lateness(now)
+        self.removals.count(now - self._now)
         self._now = now
         self.proposals.answered = False
         self._journal_worker.collect()
@@ -163,13 +153,13 @@ class Driver:
             due = min(due, now + 0.05)
         if self.journal.commit_pending and self._syncing is None:
             due = min(due, self._synced_at + IDLE_COMMIT)
-        due = min(due, self.archive.due)
+        due = min(due, self.archive.due, now + self.removals.pause)
         if self.core.applied < self.core.commit and self.halt.needs_level is None:
             due = now
         return max(due, now) + 0.001
 
     def _handle(self, member: int, message: Message) -> None:
-        if self.removals.tell(self.state, member) or not self._listens(member, message["type"]):
+        if self.removals.tell(self.state, member) or not self.removals.lets_speak(member, message["type"]):
             return  # its link may be from before: whoever is believed here can write into every document
         self.liveness.hear(member, self._now)
         handler = self._handlers.get(message["type"])
@@ -317,9 +307,6 @@ class Driver:
             self.core.resign()
 
     # Members that are no more.
-
-    def _listens(self, member: int, kind: str) -> bool:
-        return self.removals.lets_speak(member, kind, self._now - self._started)
 
     def _on_removed(self, member: int) -> None:
         if member in self.journal.members:
