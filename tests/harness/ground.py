@@ -25,7 +25,7 @@ FILES = (
     *(f"node/containers/{name}.py" for name in (
         "backups/backups", "backups/files", "backups/tarballs", "containers", "data", "lifecycle", "moves/endings",
         "moves/moves", "moves/receiving", "running/runner", "running/live", "running/plugging",
-        "running/resources", "running/starting", "snapshots/checkpoints", "snapshots/snapshots",
+        "running/resources", "running/starting", "running/takeover", "snapshots/checkpoints", "snapshots/snapshots",
     )),
     "node/images/files.py",
     "node/images/images.py",

@@ -296,6 +296,13 @@ class LiveContainers:
         """The files of a container."""
         return Paths(self._node.directory, name)
 
+    async def unconfine(self, name: str) -> None:
+        """Unloads the AppArmor profile of a container that has ended. A failure is logged."""
+        try:
+            await trio.to_thread.run_sync(self.apparmor.unload, name)
+        except OSError as error:
+            logger.error("AppArmor profile not unloaded", container=name, error=error.strerror)
+
     def forget(self, name: str) -> None:
         """Removes what only a container that exists has; logs stay until they expire, or another gets the name."""
         self.paths(name).remove()

@@ -15,8 +15,8 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import idmap, modules, parcels
-from lxdnode.drivers.host.cgroup import detect, remove
-from lxdnode.drivers.runtime.configure import Configuration, group_names
+from lxdnode.drivers.host.cgroup import detect
+from lxdnode.drivers.runtime.configure import Configuration
 from lxdnode.drivers.runtime.containers import Running, Runtime
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.runtime.spawning import open_spawner
@@ -24,7 +24,7 @@ from lxdnode.drivers.storage.base import STATE
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import rules, volatile
 from lxdnode.node.containers.maas.registration import Registration
-from lxdnode.node.containers.records import CONTAINERS, FROZEN, KIND, RUNNING, Expanded, expand
+from lxdnode.node.containers.records import FROZEN, RUNNING, Expanded, expand
 from lxdnode.node.containers.running import starting
 from lxdnode.node.containers.running.hotplug import Hotplug, Lxcfs
 from lxdnode.node.containers.running.live import (
@@ -41,8 +41,8 @@ from lxdnode.node.containers.running.owners import RootOwners, VolumeOwners
 from lxdnode.node.containers.running.plugging import Plugging, for_lxc
 from lxdnode.node.containers.running.reports import Reports
 from lxdnode.node.containers.running.resources import Resources
+from lxdnode.node.containers.running.takeover import Takeover
 from lxdnode.node.containers.snapshots.checkpoints import Checkpoints
-from lxdnode.node.errors import NodeError
 from lxdnode.node.members.callers import asking
 from lxdnode.node.members.rules import find_member
 from lxdnode.node.networks.networks import Networks
@@ -74,6 +74,7 @@ class Runner(LiveContainers):
         self._plugging: Plugging
         self._serve_guest: Handler
         self.reports = Reports(node, self.state)
+        self._takeover = Takeover(node, self, self.reports, self.layout)
         self.found = trio.Event()
         self._resources = Resources(storage, self.layout, self._live)
         self._hotplug = Hotplug(self._live, self.apply)
@@ -288,39 +289,16 @@ class Runner(LiveContainers):
             await self._plugging.end(live)
         except Exception as error:  # Whatever it is, the container has ended, and the daemon goes on.
             logger.error("devices not taken back", container=live.running.name, exc_info=error)
-        await self._unconfine(live.running.name)
-
-    async def _unconfine(self, name: str) -> None:
-        try:
-            await trio.to_thread.run_sync(self.apparmor.unload, name)
-        except OSError as error:
-            logger.error("AppArmor profile not unloaded", container=name, error=error.strerror)
+        await self.unconfine(live.running.name)
 
     async def _take_up_all(self) -> None:
         """Takes up what runs already, and reports what started or stopped while no daemon looked."""
         running_now = await self.runtime.hold_all(lambda name: self.paths(name).stopped)
         view = self._node.store.view()
-        for name, running in running_now.items():
-            id = view.find(KIND, name)
-            container = None if id is None else view.get(CONTAINERS, id)
-            if id is None or container is None or container.member != self._node.member:
-                logger.warning(
-                    "a container runs that this member does not know (lxd-node adopt)",
-                    container=name,
-                    pid=running.init.pid,
-                )
-                continue
-            await self._take_up(expand(view, id), running)
+        for found, running in self._takeover.known(view, running_now):
+            await self._take_up(found, running)
         await trio.to_thread.run_sync(self._plugging.clean_all, running_now)
-        gone = {
-            id: container.name
-            for id, container in view.all(CONTAINERS)
-            if container.member == self._node.member and id not in self._live and rules.is_running(view, id)
-        }
-        async with trio.open_nursery() as nursery:  # Before any of them is started again.
-            for id, name in gone.items():
-                nursery.start_soon(self._clear, id, name)
-        self.reports.resume(gone)
+        await self._takeover.clear_stopped(view)
 
     async def take_up(self, id: str) -> None:
         """Takes up a container that was given its documents while it ran."""
@@ -372,37 +350,9 @@ class Runner(LiveContainers):
         if paths.starting.exists():
             await self._kill(live)
         elif running.groups.is_awaited:
-            self.look_after(self._settle_later, id, live)
+            self.look_after(self._takeover.settle_later, id, live)
         else:
-            await self._settle(found, running)
-
-    async def _settle_later(self, id: str, live: Live) -> None:
-        await live.running.wait_for_groups()
-        async with self._node.locks.hold(id, "take up"):
-            try:
-                if live.running.alive:
-                    await self._settle(expand(self._node.store.view(), id), live.running)
-            except (DriverError, NodeError) as error:
-                logger.error("container may stay frozen", container=live.running.name, error=str(error))
-
-    async def _settle(self, found: Expanded, running: Running) -> None:
-        """Thaws a container that was taken up unless it is to be frozen, and reports how it is."""
-        id = found.id
-        known = self.reports.waiting(id)
-        if running.frozen and (known.state if known else found.status.state) != FROZEN:
-            if found.container.phase == "moving":
-                return  # It may run elsewhere by now: who settles the move lets it go on, or ends it.
-            await running.freeze(False)  # It stood still for a copy that nobody makes any more.
-        if found.status.state != self.state(id):
-            await self.reports.tell(id, self.state(id))
-
-    async def _clear(self, id: str, name: str) -> None:
-        """Removes what the kernel still has of a container that stopped while no daemon looked."""
-        try:
-            await trio.to_thread.run_sync(remove, self.layout, group_names(starting.group(name, id)))
-        except DriverError as error:
-            logger.error("control groups not removed", container=name, error=str(error))
-        await self._unconfine(name)
+            await self._takeover.settle(found, running)
 
 
 def _has_state(rootfs: Path) -> bool:
