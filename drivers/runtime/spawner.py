@@ -44,6 +44,7 @@ _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_CHILD_SUBREAPER = 1, 4, 36
 _CLONE3, _CLONE_INTO_CGROUP = 435, 1 << 33
 _NAMESPACES = ("user", "mnt", "pid", "net", "ipc", "uts", "cgroup")
 _NOT_RUN = 126
+_PTRACE_DETACH = 17
 _libc = ctypes.CDLL(None)
 
 
@@ -108,6 +109,7 @@ def _serve(descriptors: Sequence[int]) -> bool:
     try:
         for number in (signal.SIGCHLD, signal.SIGINT):  # Every container's init and every command would inherit it.
             signal.signal(number, signal.SIG_DFL)
+        surroundings.leave_keys()
         with open(descriptors[0], "rb", closefd=False) as file:
             request = marshal.load(file) | {"channel": descriptors[0]}
         _ACTIONS[request["action"]](request, descriptors[1:], answer)
@@ -175,7 +177,19 @@ def _attach(request: Request, descriptors: Sequence[int], answer: Answer) -> Non
     pidfd = os.pidfd_open(int(begun))
     answer("pid", begun, pidfd)
     os.close(pidfd)
-    answer("status", os.waitpid(int(begun), 0)[1])
+    answer("status", _await_end(int(begun)))
+
+
+def _await_end(command: int) -> int:
+    """The wait status of a command. Each of its threads can make us its tracer (PTRACE_TRACEME): it then stands still
+    at a signal until we let it go, and neither the command nor its container ends before we have reaped it."""
+    while True:
+        pid, status = os.wait()
+        if os.WIFSTOPPED(status):
+            number = os.WSTOPSIG(status)
+            _libc.ptrace(_PTRACE_DETACH, pid, None, ctypes.c_long(0 if number == signal.SIGTRAP else number))
+        elif pid == command:
+            return status
 
 
 def _fork_into(leaf: str | None) -> tuple[int, bool]:
@@ -198,6 +212,7 @@ def _fork_into(leaf: str | None) -> tuple[int, bool]:
 def _begin(request: Request, descriptors: Sequence[int], report: int, inside: bool) -> None:
     """Starts the command in a child, and writes its pid or why there is none to `report`. Never returns."""
     try:
+        _close_all_but(report, *descriptors)  # Whoever gets the socket for requests is root of the host.
         os.write(report, b"%d" % _start_command(request, descriptors, inside))
     except Exception as error:
         os.write(report, (getattr(error, "strerror", None) or str(error)).encode())
@@ -221,10 +236,21 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
     container = _container(request)
     container.load_config(request["configuration"])  # For the resource limits; a command works without them too.
     container.clear_config_item("lxc.environment")  # That of the start: a command has what is wanted now.
+    if (wanted := _namespaces(request["init"])) is None:
+        raise ChildProcessError("its init has ended, or the first thread of that has")
+    gate, opener = os.pipe()
+    pid = _enter(container, request | {"gate": gate}, descriptors, flags)
+    if _namespaces(pid) == wanted:
+        os.write(opener, b"1")
+    return pid
+
+
+def _enter(container: Any, request: Request, descriptors: Sequence[int], flags: int) -> int:
+    """The pid of a new process in the container, which runs `_become`."""
     stdin, stdout, stderr = descriptors
     pid: int = container.attach(
         _become,
-        request | _destination(request["init"]),
+        request,
         stdin=stdin,
         stdout=stdout,
         stderr=stderr,
@@ -240,32 +266,45 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
     return pid
 
 
-def _destination(init: int) -> Request:
-    """The namespaces of an init, and the host's /proc, by which `_become` sees whether it is in them.
+def _namespaces(pid: int) -> list[str] | None:
+    """Those of a process; None once its first thread has ended.
 
-    liblxc leaves out each one that it does not find, and init shows none of mounts and network once its first thread
-    has ended. The command would have those of the host, among processes of the container that can seize it."""
-    proc = os.open("/proc", os.O_PATH | os.O_CLOEXEC)
+    liblxc leaves out each one that it does not find of init. The command would have those of the host, among processes
+    of the container that can seize it."""
     try:
-        return {"proc": proc, "namespaces": _namespaces(proc, init)}
+        return [os.readlink(f"/proc/{pid}/ns/{kind}") for kind in _NAMESPACES]  # noqa: PTH115 - an import less
     except FileNotFoundError:
-        raise ChildProcessError("its init has ended, or the first thread of that has") from None
+        return None
 
 
-def _namespaces(proc: int, process: int | str) -> list[str]:
-    return [os.readlink(f"{process}/ns/{kind}", dir_fd=proc) for kind in _NAMESPACES]
+def _become(request: Request) -> None:
+    """Becomes the command, in its directory, once a byte by the gate says that it has the namespaces of init.
+
+    liblxc would enter the directory as the host's root, who is let into more than the container's, and a link can lead
+    there (/root). It could also lead to a descriptor (/proc/self/fd): none is open.
+
+    No exception may leave this. To print it, Python reads source files and imports codecs, here the container's."""
+    status = _NOT_RUN
+    try:
+        _close_all_but(request["gate"])
+        if os.read(request["gate"], 1):
+            _libc.chdir(os.fsencode(request["directory"]))  # Where it cannot, it stays in `/`, as with LXD.
+            status = lxc.attach_run_command((request["command"][0], request["command"]))
+        else:
+            os.write(2, b"The command is not run: the container's init has just left its namespaces\n")
+    except Exception as error:
+        os.write(2, f"The command is not run: {error!r}\n".encode())
+    finally:
+        os._exit(status)
 
 
-def _become(request: Request) -> int:
-    """Becomes the command, in its directory. liblxc would enter that as the host's root, who is let into more than the
-    container's, and a link can lead there (/root). It could also lead to a descriptor (/proc/self/fd): none is open."""
-    if _namespaces(request["proc"], "self") != request["namespaces"]:
-        os.write(2, b"The command is not run: the container's init has just left its namespaces\n")
-        return _NOT_RUN
-    os.closerange(3, 2**31 - 1)
-    _libc.chdir(os.fsencode(request["directory"]))  # Where it cannot, it stays in `/`, as with LXD.
-    status: int = lxc.attach_run_command((request["command"][0], request["command"]))
-    return status
+def _close_all_but(*kept: int) -> None:
+    """Standard input, output and error stay as well."""
+    first = 3
+    for descriptor in (*sorted(kept), 2**31 - 1):
+        if first < descriptor:
+            os.closerange(first, descriptor)
+        first = descriptor + 1
 
 
 def _console(request: Request, descriptors: Sequence[int], answer: Answer) -> None:

@@ -5,6 +5,7 @@ Owns these defaults; refuses what liblxc sets for each container. It is part of 
 
 import _signal as signal
 import ctypes
+import errno
 import os
 
 _UMASK = 0o022
@@ -30,7 +31,9 @@ _LIMITS = {
 """Soft and hard limit by the kernel's number. That of pending signals (11) is the kernel's own for this host."""
 _IOPRIO_SET = {"x86_64": 251, "aarch64": 30}
 _PROCESS = 1
-_libc = ctypes.CDLL(None)
+_KEYCTL = {"x86_64": 250, "aarch64": 219}
+_JOIN_SESSION_KEYRING = 1
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def take() -> None:
@@ -47,6 +50,15 @@ def take() -> None:
             change()
         except PermissionError:
             continue
+
+
+def leave_keys() -> None:
+    """Gives this process an empty session keyring, where the kernel lets it have keys. OSError when there is no room.
+
+    Whoever inherits one may use its keys, whatever ids he has; liblxc makes a new one only for an init that starts."""
+    failed = _libc.syscall(_KEYCTL.get(os.uname().machine, -1), _JOIN_SESSION_KEYRING, None) < 0
+    if failed and ctypes.get_errno() in (errno.EDQUOT, errno.ENOMEM):
+        raise OSError(ctypes.get_errno(), "No keyring can be made (sysctl kernel.keys)")
 
 
 def _limit(kind: int, soft: int, hard: int) -> None:

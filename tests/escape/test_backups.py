@@ -79,6 +79,7 @@ def rights(outside: Outside) -> Iterator[tuple[dict[str, Any], str]]:
     for policy in ({"blacklist_default": "false"}, {"whitelist": "ioctl\nread"}):  # See test_limits.py.
         [(key, value)] = policy.items()
         yield {"config": {f"security.syscalls.{key}": value}}, f"security.syscalls.{key}"
+    yield {"config": {"security.syscalls.blacklist": "close_range errno 0"}}, "security.syscalls.blacklist"
     disk = {"type": "disk", "path": "/host", "source": str(outside.path)}
     yield {"devices": {"data": disk}}, rf"device data \(disk {outside.path}\)"
     yield {"devices": {"door": {"type": "proxy", "listen": "unix:/x", "connect": "unix:/y"}}}, "device door"

@@ -1,5 +1,6 @@
 """Root inside a container against the host's processes that start commands there."""
 
+import encodings
 import os
 import signal
 import subprocess
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode import drivers
 from tests.cluster.conftest import host_of
 from tests.escape.conftest import Guest, Outside
 from tests.harness import deaf, tracer
@@ -212,3 +214,22 @@ def test_such_a_process_with_the_number_of_a_former_dnsmasq_does_not_hold_it_up(
     note.write_text(str(locked))
     server.start().wait_ready(8)
     within(5, "the network has another dnsmasq", lambda: int(note.read_text()) != locked)
+
+
+def test_a_command_that_fails_on_its_way_in_imports_nothing_of_the_container(guest: Guest) -> None:
+    """Python printed the error, with lines of the container's file, by the container's codec. That had the spawner's
+    socket and the host's /proc. Reads of one byte are ours alone."""
+    planted = {
+        f"{drivers.__path__[0]}/runtime/spawner.py": "# coding: cp1252\n",
+        f"{encodings.__path__[0]}/cp1252.py": "import os; os.mkdir('/imported')",
+    }
+    for path, text in planted.items():
+        file = guest.rootfs / path.lstrip("/")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+    denied = "readlinkat errno 1\nread errno 1 [2,1,SCMP_CMP_EQ]"
+    guest.server.patch(guest.url, {"config": {"security.syscalls.blacklist": denied}})
+    guest.power("start")
+    done = guest.server.lxc("exec", guest.name, "true", check=False)
+    assert not (guest.rootfs / "imported").exists()
+    assert b"The command is not run: PermissionError" in done.stderr

@@ -18,8 +18,10 @@ from lxdnode.node.store.documents import View
 
 _KEYS = (
     *("linux.kernel_modules", "raw.apparmor", "raw.idmap", "raw.lxc", "raw.seccomp", "security.idmap.base"),
-    "security.syscalls.whitelist",
+    *("security.syscalls.blacklist", "security.syscalls.whitelist"),
 )
+"""A list of system calls also holds for our processes on their way into the container, and can have a call that gives
+up something of the host fail, or seem to be done."""
 _KERNEL_LIMITS = "limits.kernel."
 _HARMLESS_LIMITS = frozenset(
     "as core cpu data fsize locks memlock msgqueue nice nofile nproc rss rttime sigpending stack".split()
