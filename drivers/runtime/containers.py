@@ -24,7 +24,7 @@ from lxdnode.drivers.runtime import checkpoint, precopy
 from lxdnode.drivers.runtime.configure import PAYLOAD, Configuration, Mount, group_names, render
 from lxdnode.drivers.runtime.criu_images import Pages
 from lxdnode.drivers.runtime.options import Subject
-from lxdnode.drivers.runtime.process import Process, parent, words
+from lxdnode.drivers.runtime.process import Process, families, parent, waits_for_parent, words
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.runtime.spawning import Spawner
 
@@ -81,7 +81,7 @@ class Running:
                 with contextlib.suppress(DriverError):
                     await self.freeze(True)  # Else it would do so again.
                 await reach(self.name, self.groups.kill)
-            await self.init.wait()
+            await self._await_init()
             with trio.move_on_after(_KILL_PATIENCE):
                 await self.monitor.wait()
             # Any account of the host can hold it up by an open connection that it sends to its socket.
@@ -89,6 +89,15 @@ class Running:
             await self.monitor.wait()
             return
         raise DriverError(f"Container {self.name} cannot be killed: init {self.init.pid} has not ended in 30 seconds")
+
+    async def _await_init(self) -> None:
+        """Waits for an init that was killed. The monitor reaps nothing else of the container; the host's init does when
+        the monitor has gone."""
+        while self.init.alive:
+            if await trio.to_thread.run_sync(waits_for_parent, self.init.pid, self.monitor.pid):
+                self.monitor.signal(signal.SIGKILL)
+            with trio.move_on_after(_KILL_PATIENCE):
+                await self.init.wait()
 
     def shut_down(self) -> None:
         """Asks init to end, in the language that it knows; `ended` tells when it has."""
@@ -202,17 +211,14 @@ class Runtime:
         file.write_text(render(configuration, self.layout))
 
     def scan(self) -> Iterator[tuple[str, int]]:
-        """Name and init's pid of every container of this directory, by the command lines of the monitors."""
+        """Name and init's pid of every container of this directory, by the command lines of the monitors.
+
+        Init is the oldest child: root inside can give the monitor more (CLONE_PARENT), in namespaces of his choice."""
         prefix = f"[lxc monitor] {self.directory} "
-        monitors = {}
-        children: dict[int, int] = {}
-        for path in Path("/proc").glob("[0-9]*"):
-            pid = int(path.name)
+        for pid, children in families().items():
             with contextlib.suppress(OSError):
                 if (title := _title(pid)).startswith(prefix):
-                    monitors[pid] = title.removeprefix(prefix)
-                children[parent(pid) or 0] = pid
-        return ((name, children[pid]) for pid, name in monitors.items() if pid in children)
+                    yield title.removeprefix(prefix), children[0]
 
     async def hold_all(self, stopped: Callable[[str], Path]) -> dict[str, Running]:
         """All that run here, by name; `stopped` gives the file of each. Many at once: root inside can have us wait for

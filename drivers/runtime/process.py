@@ -89,6 +89,28 @@ def parent(pid: int) -> int | None:
     return None if fields is None else int(fields[1])
 
 
+def families() -> dict[int, list[int]]:
+    """The children of each process of the host that has some, the oldest first. Blocks."""
+    pids = (int(path.name) for path in Path("/proc").glob("[0-9]*"))
+    found: dict[int, list[int]] = {}
+    for _, pid, above in sorted((int(fields[19]), pid, int(fields[1])) for pid in pids if (fields := stat(pid))):
+        found.setdefault(above, []).append(pid)
+    return found
+
+
+def waits_for_parent(init: int, above: int) -> bool:
+    """Whether all threads of an init are through, and it cannot end before its parent reaps something else: a second
+    child, or a thread that has made the parent its tracer. Blocks."""
+    try:
+        threads = list(Path(f"/proc/{init}/task").iterdir())
+        if any((thread / "ns/mnt").exists() for thread in threads):
+            return False
+        is_traced = any(b"\nTracerPid:\t%d\n" % above in (thread / "status").read_bytes() for thread in threads)
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
+        return False  # It has got further meanwhile.
+    return is_traced or len(families().get(above, ())) > 1
+
+
 def words(pid: int, file: Literal["cmdline", "environ"], users: Collection[int] = (0,)) -> list[bytes]:
     """The arguments or the environment of a process of the host's root, or of other `users` that are trusted; none for
     any other process. OSError when it is gone.

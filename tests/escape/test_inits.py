@@ -3,10 +3,14 @@
 import os
 import signal
 import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.runtime.process import Process, parent
 from tests import harness
 from tests.cluster.conftest import host_of
 from tests.escape.conftest import Guest, Outside
@@ -18,8 +22,13 @@ def init(guest: Guest) -> int:
     """The pid of the guest's, which is `odd.c`."""
     source = Path(harness.__file__).with_name("odd.c")
     subprocess.run(["gcc", "-static", "-pthread", "-o", guest.rootfs / "sbin/init", source], check=True)
+    return start(guest)
+
+
+def start(guest: Guest) -> int:
     guest.power("start")
     within(10, "it hears signals", (guest.rootfs / "ready").exists)
+    (guest.rootfs / "ready").rmdir()
     return int(guest.server.get(f"{guest.url}/state")["pid"])
 
 
@@ -65,3 +74,68 @@ def test_a_command_leaves_no_child_to_who_serves_other_containers(guest: Guest, 
         guest.server.lxc("stop", "--force", guest.name, timeout=15)
     finally:
         guest.server.lxc("delete", "--force", "other")
+
+
+@contextmanager
+def ended_afterwards(init: int) -> Iterator[None]:
+    """Kills an init and its monitor, which a daemon that fails the test does not."""
+    held = [Process.open(pid) for pid in (init, parent(init)) if pid]
+    try:
+        yield
+    finally:
+        for process in filter(None, held):
+            process.signal(signal.SIGKILL)
+
+
+def with_twin(guest: Guest, init: int) -> int:
+    """The pid of an init that has made one. That is a race, which ends the container when it is lost."""
+    done = guest.rootfs / "done"
+    for _ in range(20):
+        os.kill(init, signal.SIGHUP)
+        within(10, "it wins or ends", lambda: done.exists() or guest.server.get(guest.url)["status"] == "Stopped")
+        if done.exists():
+            return init
+        init = within(10, "it starts again", lambda: start(guest))
+    pytest.skip("init has lost each race: it needs two processors")
+
+
+def test_no_other_child_of_the_monitor_is_taken_for_init(guest: Guest, init: int, outside: Outside) -> None:
+    """One without an id map had files read and written as the host's root, and a stop ended nothing but it."""
+    (outside.path / "secret").chmod(0o600)
+    guest.plug(shared={"type": "disk", "source": str(outside.path), "path": "/mnt"})
+    init = with_twin(guest, init)
+    with ended_afterwards(init):
+        start_next_daemon(guest)
+        assert b"Permission denied" in guest.server.lxc("file", "pull", "evil/mnt/secret", "-", check=False).stderr
+        guest.server.lxc("stop", "--force", guest.name)
+        assert Process.open(init) is None
+
+
+def test_an_init_that_has_the_monitor_trace_it_can_be_stopped(guest: Guest, init: int) -> None:
+    with ended_afterwards(init):
+        os.kill(init, signal.SIGALRM)
+        within(10, "it is traced", (guest.rootfs / "done").exists)
+        guest.server.lxc("stop", "--force", guest.name)
+    start(guest)
+
+
+@pytest.mark.parametrize(("what", "status"), [("signal", 128 + signal.SIGTERM), ("thread", 0)])
+def test_a_command_that_has_the_spawner_trace_it_ends(guest: Guest, init: int, what: str, status: int) -> None:
+    """One with such a thread never did, and neither did its container."""
+    assert guest.server.lxc("exec", guest.name, "/sbin/init", what, check=False, timeout=15).returncode == status
+
+
+_WITH_KEY = """\
+import ctypes, os, sys
+keys = ctypes.CDLL("libkeyutils.so.1")
+assert keys.add_key(b"user", b"word", b"secret", 6, keys.keyctl_join_session_keyring(None)) > 0
+os.execv(sys.argv[1], sys.argv[1:])
+"""
+
+
+def test_a_command_has_no_keys_of_others(guest: Guest, init: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It had those of the session in which the daemon was started, and shared them with commands of all containers."""
+    monkeypatch.setattr(guest.server, "program", [sys.executable, "-c", _WITH_KEY, *guest.server.program])
+    start_next_daemon(guest)
+    for _ in range(4):  # Some are served by the same child of the spawner.
+        assert guest.run("/sbin/init key") == (0, "")

@@ -1,11 +1,15 @@
 /* What root in a container can do with processes, and a shell cannot.
  *
- * As init it ends at SIGUSR2. At SIGUSR1 its first thread ends, and another one goes on.
- * As a command it leaves a process whose parent is its own parent. */
+ * As init it ends at SIGUSR2. At SIGUSR1 its first thread ends, and another one goes on. At SIGHUP it gets a twin, and
+ * at SIGALRM a thread that its parent traces; then it makes /done.
+ * As a command it leaves a process whose parent is its own parent, or does what its argument says, see `command`. */
 #define _GNU_SOURCE
+#include <linux/keyctl.h>
 #include <pthread.h>
 #include <sched.h>
 #include <signal.h>
+#include <string.h>
+#include <sys/ptrace.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -16,19 +20,84 @@ static void *stay(void *nothing) {
     return nothing;
 }
 
-int main(void) {
+static void *be_traced(void *nothing) {
+    ptrace(PTRACE_TRACEME, 0, 0, 0);
+    return nothing;
+}
+
+static int leave_traced_thread(void) {
+    pthread_t thread;
+    return pthread_create(&thread, NULL, be_traced, NULL) || pthread_join(thread, NULL);
+}
+
+static void end_thread(int number) {
+    syscall(SYS_exit, 0);
+}
+
+static void *fault(void *nowhere) {
+    usleep(50000);
+    return *(void *volatile *)nowhere;
+}
+
+static void *handle_faults(void *nothing) {
+    for (;;)
+        signal(SIGSEGV, end_thread);
+}
+
+/* A child of our parent that is the init of namespaces of its own. The kernel refuses that to an init, but forgets that
+ * it is one at a fault whose signal is blocked. That ends us, unless another thread is quick to set a handler. */
+static void make_twin(void) {
+    pthread_t handling, faulting;
+    pthread_create(&handling, NULL, handle_faults, NULL);
+    sigset_t faults;
+    sigemptyset(&faults);
+    sigaddset(&faults, SIGSEGV);
+    sigprocmask(SIG_BLOCK, &faults, NULL);
+    pthread_create(&faulting, NULL, fault, NULL);
+    pthread_join(faulting, NULL);
+    if (syscall(SYS_clone, CLONE_PARENT | CLONE_NEWUSER | CLONE_NEWPID | SIGCHLD, 0, 0, 0, 0) == 0)
+        stay(NULL);
+    mkdir("/done", 0755);
+    execl("/bin/sleep", "sleep", "1000", NULL);
+}
+
+/* Writes the key "word" of its session, and leaves one of that name there. */
+static int swap_key(void) {
+    char text[64];
+    long key = syscall(SYS_keyctl, KEYCTL_SEARCH, KEY_SPEC_SESSION_KEYRING, "user", "word", 0);
+    long size = key < 0 ? 0 : syscall(SYS_keyctl, KEYCTL_READ, key, text, sizeof text);
+    return write(1, text, size) < 0 || syscall(SYS_add_key, "user", "word", "left", 4, KEY_SPEC_SESSION_KEYRING) < 0;
+}
+
+static int command(const char *what) {
+    if (!strcmp(what, "key"))
+        return swap_key();
+    if (!strcmp(what, "thread"))
+        return leave_traced_thread();
+    if (!strcmp(what, "signal"))
+        return be_traced(NULL) || raise(SIGTERM);
+    return syscall(SYS_clone, CLONE_PARENT | SIGCHLD, 0, 0, 0, 0) < 0;
+}
+
+int main(int count, char **words) {
     if (getpid() != 1)
-        return syscall(SYS_clone, CLONE_PARENT | SIGCHLD, 0, 0, 0, 0) < 0;
+        return command(words[count - 1]);
     sigset_t wanted;
     sigemptyset(&wanted);
     sigaddset(&wanted, SIGUSR1);
     sigaddset(&wanted, SIGUSR2);
+    sigaddset(&wanted, SIGHUP);
+    sigaddset(&wanted, SIGALRM);
     sigprocmask(SIG_BLOCK, &wanted, NULL);
     mkdir("/ready", 0755);
     int number;
     sigwait(&wanted, &number);
     if (number == SIGUSR2)
         return 0;
+    if (number == SIGHUP)
+        make_twin();
+    if (number == SIGALRM)
+        return leave_traced_thread() || mkdir("/done", 0755) || pause();
     pthread_t other;
     pthread_create(&other, NULL, stay, NULL);
     pthread_exit(NULL);
