@@ -43,6 +43,7 @@ _TAKEN, _WAITS, _GONE = b"t", b"w", b"g"
 _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_CHILD_SUBREAPER = 1, 4, 36
 _CLONE3, _CLONE_INTO_CGROUP = 435, 1 << 33
 _NAMESPACES = ("user", "mnt", "pid", "net", "ipc", "uts", "cgroup")
+_GO = b"go"
 _NOT_RUN = 126
 _PTRACE_DETACH = 17
 _libc = ctypes.CDLL(None)
@@ -241,7 +242,7 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
     gate, opener = os.pipe()
     pid = _enter(container, request | {"gate": gate}, descriptors, flags)
     if _namespaces(pid) == wanted:
-        os.write(opener, b"1")
+        os.write(opener, _GO)
     return pid
 
 
@@ -278,7 +279,7 @@ def _namespaces(pid: int) -> list[str] | None:
 
 
 def _become(request: Request) -> None:
-    """Becomes the command, in its directory, once a byte by the gate says that it has the namespaces of init.
+    """Becomes the command, in its directory, once a word by the gate says that it has the namespaces of init.
 
     liblxc would enter the directory as the host's root, who is let into more than the container's, and a link can lead
     there (/root). It could also lead to a descriptor (/proc/self/fd): none is open.
@@ -287,7 +288,7 @@ def _become(request: Request) -> None:
     status = _NOT_RUN
     try:
         _close_all_but(request["gate"])
-        if os.read(request["gate"], 1):
+        if os.read(request["gate"], len(_GO)):
             _libc.chdir(os.fsencode(request["directory"]))  # Where it cannot, it stays in `/`, as with LXD.
             status = lxc.attach_run_command((request["command"][0], request["command"]))
         else:

@@ -218,7 +218,7 @@ def test_such_a_process_with_the_number_of_a_former_dnsmasq_does_not_hold_it_up(
 
 def test_a_command_that_fails_on_its_way_in_imports_nothing_of_the_container(guest: Guest) -> None:
     """Python printed the error, with lines of the container's file, by the container's codec. That had the spawner's
-    socket and the host's /proc. Reads of one byte are ours alone."""
+    socket and the host's /proc. The read of two bytes is that at the gate."""
     planted = {
         f"{drivers.__path__[0]}/runtime/spawner.py": "# coding: cp1252\n",
         f"{encodings.__path__[0]}/cp1252.py": "import os; os.mkdir('/imported')",
@@ -227,7 +227,7 @@ def test_a_command_that_fails_on_its_way_in_imports_nothing_of_the_container(gue
         file = guest.rootfs / path.lstrip("/")
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
-    denied = "readlinkat errno 1\nread errno 1 [2,1,SCMP_CMP_EQ]"
+    denied = "readlinkat errno 1\nread errno 1 [2,2,SCMP_CMP_EQ]"
     guest.server.patch(guest.url, {"config": {"security.syscalls.blacklist": denied}})
     guest.power("start")
     done = guest.server.lxc("exec", guest.name, "true", check=False)
