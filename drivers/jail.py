@@ -38,9 +38,12 @@ _WALLS = (
 _DENIED = """
     mount umount2 pivot_root chroot open_tree move_mount mount_setattr fsopen fsconfig fsmount fspick setns unshare
     open_by_handle_at socket io_uring_setup ptrace process_vm_readv process_vm_writev pidfd_getfd bpf perf_event_open
-    keyctl add_key request_key quotactl quotactl_fd swapon swapoff sethostname setdomainname syslog
+    keyctl add_key request_key quotactl quotactl_fd swapon swapoff sethostname setdomainname syslog fanotify_init
 """.split()
-_ALLOW, _FAIL = 0x7FFF0000, 0x00050000 | errno.EPERM
+_NEWER = range(467, 512)
+"""The calls from Linux 6.15 on, which libseccomp may not know by name: the first one makes a writable copy of a mount.
+A tool is told that the kernel lacks them."""
+_ALLOW, _FAIL = 0x7FFF0000, 0x00050000
 
 
 async def run(
@@ -116,10 +119,10 @@ def _filter() -> bytes:
     rules = ctypes.c_void_p(library.seccomp_init(ctypes.c_uint32(_ALLOW)))
     file = os.memfd_create("filter")
     try:
-        for name in _DENIED:
-            number = library.seccomp_syscall_resolve_name(name.encode())
-            if library.seccomp_rule_add(rules, ctypes.c_uint32(_FAIL), number, 0):
-                raise DriverError(f"{name} cannot be denied to the tools of this host")
+        errors = {library.seccomp_syscall_resolve_name(name.encode()): errno.EPERM for name in _DENIED}
+        for number, error in (errors | dict.fromkeys(_NEWER, errno.ENOSYS)).items():
+            if library.seccomp_rule_add(rules, ctypes.c_uint32(_FAIL | error), number, 0):
+                raise DriverError(f"system call {number} cannot be denied to the tools of this host")
         if library.seccomp_export_bpf(rules, file):
             raise DriverError("the filter for the tools of this host cannot be written")
         return os.pread(file, 1 << 16, 0)
