@@ -18,6 +18,7 @@ from typing import ClassVar, Protocol
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import stream
+from lxdnode.drivers.storage.gauges import Gauge
 from lxdnode.drivers.undo import Undo
 
 POOLS = "storage-pools"
@@ -209,6 +210,11 @@ class Driver(ABC):
     @abstractmethod
     async def resources(self) -> Resources:
         """How full the pool is."""
+
+    async def gauges(self) -> list[Gauge]:
+        """How near the pool is to taking nothing more."""
+        found = await self.resources()
+        return [Gauge(found.used / (found.total or 1))]
 
     @abstractmethod
     async def create_volume(self, volume: Volume, *, image: ImageContent | None = None) -> Path:

@@ -3,6 +3,7 @@
 Owns the words of their tools and what each cannot do; refuses to know volumes. All that is in such a file system was
 written through the kernel, so that its tools can trust its structure."""
 
+import errno
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -98,6 +99,16 @@ async def shrink(device: Path, size: int) -> None:
     except DriverError:  # It may have mended something, and says so by its status. Then it finds nothing more.
         await run_to_end(*check)
     await run_to_end("resize2fs", device, f"{size // _SECTOR}s")
+
+
+async def has_given_up(path: Path) -> bool:
+    """Whether a file system takes no changes until it is mounted anew, as after its pool was full. ext4 shows that only
+    to who tries one, so this removes an attribute that is not there."""
+    try:
+        await trio.to_thread.run_sync(os.removexattr, path, "trusted.lxd-node.none")
+    except OSError as error:
+        return error.errno in (errno.EROFS, errno.EIO)
+    return False
 
 
 async def usage(path: Path) -> int:

@@ -70,6 +70,9 @@ class Formatted(Mounting):
         own = await self._options(volume) or self._setting("volume.block.mount_options")
         await filesystems.mount(await self._open(volume), path, f"{own},{options}")
 
+    async def _is_usable(self, volume: Volume) -> bool:
+        return not await filesystems.has_given_up(self.path(volume))
+
     async def _fitted(self, target: Volume, source: Volume, origin: Driver) -> Volume:
         if not isinstance(origin, Formatted) or target.config.get("size"):
             return target

@@ -82,6 +82,7 @@ def _trouble(answer: dict[str, Any]) -> Iterator[str]:
         yield f"the cluster's certificate: {answer['certificate']} (lxd-node cluster certificate)"
     for name, words in answer["wrong_clocks"].items():
         yield f"the clock of {name} is {words} the leader's: set it (chrony, ntpd)"
+    yield from answer.get("full_pools", ())  # The daemon may be older than this command.
     for item in answer["unknown"]:
         yield f"unknown data (lxd-node adopt, lxd-node forget): {item}"
     for item in answer["unknown_images"]:

@@ -41,6 +41,7 @@ def describe(node: Node, storage: Storage, images: Images) -> dict[str, Any]:
         },
         "missing": [rules.name_of(view, number) for number in status.missing],
         "members": list(_members(node, status.applied)),
+        "full_pools": storage.fullness.warnings(),
         "unknown": storage.unknown_paths(view),
         "unknown_images": images.unknown(view),
         "lateness": {"bounds": BOUNDS, "counts": node.log.lateness.counts},

@@ -21,6 +21,7 @@ from lxdnode.node.migration.session import Sink
 from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.storage import volume_rules
+from lxdnode.node.storage.fullness import Fullness
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import POOLS, VOLUMES, Pool, on_host
 from lxdnode.node.storage.shared import Shared
@@ -98,6 +99,7 @@ class Storage(Pools):
         self.volumes = Volumes(node, self)
         self.copies = VolumeCopies(node, self, self.volumes)
         self.migrations = VolumeMigrations(node, self.volumes.snapshots, self.copies)
+        self.fullness = Fullness(self.usable)
         self.shared = Shared(node, self)
         self._unpacked = Unpacked(node, self, images, self.volumes)
         self.snapshots = Snapshots(node, self)
@@ -202,7 +204,8 @@ class Storage(Pools):
         async with Undo() as undo:
             path = await driver.create_volume(volume)
             undo.add(f"delete {volume}", driver.delete_volume, volume)
-            await admit(path, fill, look)
+            async with driver.mounted(volume):
+                await admit(path, fill, look)
             self.link(name, path)
 
     async def unpack_container(

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import ApiError, Cluster, Daemon
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
 
@@ -126,6 +126,19 @@ def test_a_volume_takes_no_more_than_its_size(pool: Daemon) -> None:
     pool.patch(volume, {"config": {"size": "40MiB"}})
     assert "Disk quota exceeded" not in _on_host(pool, *write)
     pool.delete(volume)
+
+
+def test_a_pool_that_is_nearly_full_is_named_in_the_log_and_the_status(pool: Daemon) -> None:
+    folder = pool.mounted / "storage-pools/fast"
+    space = os.statvfs(folder)
+    with (folder / "filler").open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, space.f_bavail * space.f_frsize * 93 // 100)
+        os.fsync(file.fileno())
+    pool.end()  # It looks at its start, and then once a minute.
+    pool.start().wait_ready()
+    words = 'Storage pool "fast" has used 93% of its space: delete'
+    within(10, "the status tells", lambda: words in pool.command("cluster", "status").stdout.decode())
+    assert words in pool.output()
 
 
 def test_a_pool_comes_back_with_its_daemon(pool: Daemon) -> None:

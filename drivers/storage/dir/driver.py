@@ -25,6 +25,7 @@ from lxdnode.drivers.storage.base import (
     Volume,
     close_pool,
 )
+from lxdnode.drivers.storage.gauges import Gauge, of_file_system
 from lxdnode.drivers.undo import Undo
 
 _AT_A_TIME = 4
@@ -108,6 +109,9 @@ class Dir(Driver):
             inodes_used=space.f_files - space.f_ffree,
             inodes_total=space.f_files,
         )
+
+    async def gauges(self) -> list[Gauge]:
+        return await of_file_system(self.mount_point)
 
     async def create_volume(self, volume: Volume, *, image: ImageContent | None = None) -> Path:
         path = self.path(volume)

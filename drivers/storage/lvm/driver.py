@@ -2,13 +2,17 @@
 
 Owns which logical volume a volume is; leaves LVM's words to `group.py`."""
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import ClassVar
 
 from lxdnode.drivers.config import filled, is_false
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import filesystems
 from lxdnode.drivers.storage.base import Capabilities, Resources, Volume
 from lxdnode.drivers.storage.formatted import Formatted
+from lxdnode.drivers.storage.gauges import Gauge
 from lxdnode.drivers.storage.lvm.group import Group
 from lxdnode.drivers.storage.lvm.names import name_of, volume_of
 from lxdnode.drivers.storage.lvm.place import Place
@@ -71,7 +75,39 @@ class Lvm(Formatted):
         usage = await self._group.usage(self._thin_pool)
         return Resources(usage.used, usage.total)
 
+    async def gauges(self) -> list[Gauge]:
+        usage = await self._group.usage(self._thin_pool)
+        advice = (
+            'give its volume group more room ("vgextend"), and run '
+            f'"lvextend --poolmetadatasize +SIZE {self._group.name}/{self._thin_pool}"'
+        )
+        return [Gauge(usage.used / usage.total), Gauge(usage.metadata, "room for metadata", advice)]
+
+    @asynccontextmanager
+    async def _explained(self) -> AsyncIterator[None]:
+        """Says so when the block fails in a thin pool that is full. File systems only tell of an input/output error."""
+        try:
+            yield
+        except DriverError as error:
+            for gauge in await self.gauges() if self._thin_pool else ():
+                if gauge.share >= 1 and (words := gauge.words(self.pool)) not in str(error):
+                    raise DriverError(f"{words} ({error})") from None
+            raise
+
     # Volumes.
+
+    @asynccontextmanager
+    async def mounted(self, volume: Volume) -> AsyncIterator[Path]:
+        async with self._explained(), super().mounted(volume) as path:
+            yield path
+
+    async def make_ready(self, volume: Volume) -> None:
+        async with self._explained():
+            await super().make_ready(volume)
+
+    async def _make(self, volume: Volume) -> None:
+        async with self._explained():
+            await super()._make(volume)
 
     @property
     def _is_zeroed(self) -> bool:
@@ -106,14 +142,16 @@ class Lvm(Formatted):
         await self._group.resize(name_of(volume), size)
 
     async def _clone(self, source: Volume, target: Volume) -> None:
-        await self._group.snapshot(name_of(source), name_of(target))
+        async with self._explained():
+            await self._group.snapshot(name_of(source), name_of(target))
         await self.configure_volume(target)
 
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
         await self._group.rename(name_of(volume), name_of(renamed))
 
     async def _destroy(self, volume: Volume) -> None:
-        await self._group.delete(name_of(volume))
+        async with self._explained():
+            await self._group.delete(name_of(volume))
 
     async def configure_volume(self, volume: Volume) -> None:
         await self._group.set_options(name_of(volume), volume.config.get("block.mount_options", ""))

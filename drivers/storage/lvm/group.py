@@ -19,14 +19,18 @@ one fails at once, instead of after a minute in which everybody waits who writes
 _OPTIONS = "lxd-node:options="
 """The tag of a logical volume that says how it is mounted. No comma may be in it."""
 _METADATA_SHARE, _LEAST_METADATA, _MOST_METADATA = 100, 4 << 20, 1 << 30
+_SPARE_METADATA = 4 << 20
+"""What LVM wants to be free of a thin pool's metadata, or a quarter if that is less."""
 
 
 @dataclass(frozen=True)
 class Usage:
-    """Bytes of a group, or of its thin pool."""
+    """Bytes of a group, or of its thin pool. `metadata`: the share that a thin pool has used of those; from 1 on LVM
+    makes no volume in it."""
 
     used: int
     total: int
+    metadata: float = 0.0
 
 
 async def lvm(*words: str | Path) -> bytes:
@@ -123,9 +127,11 @@ class Group:
     async def usage(self, thin_pool: str = "") -> Usage:
         """How full the group is, or its thin pool."""
         if thin_pool:
-            [pool] = await _report("lvs", "lv", "lv_size,data_percent", f"{self.name}/{thin_pool}")
-            total = int(pool["lv_size"])
-            return Usage(round(total * float(pool["data_percent"] or 0) / 100), total)
+            fields = "lv_size,data_percent,lv_metadata_size,metadata_percent"
+            [pool] = await _report("lvs", "lv", fields, f"{self.name}/{thin_pool}")
+            data, metadata = (float(pool[key] or 0) / 100 for key in ("data_percent", "metadata_percent"))
+            total, spare = int(pool["lv_size"]), min(_SPARE_METADATA / int(pool["lv_metadata_size"]), 0.25)
+            return Usage(round(total * data), total, metadata / (1 - spare))
         [group] = await _report("vgs", "vg", "vg_size,vg_free", self.name)
         return Usage(int(group["vg_size"]) - int(group["vg_free"]), int(group["vg_size"]))
 

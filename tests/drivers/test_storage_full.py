@@ -1,0 +1,146 @@
+"""Pools that really are full: they warn, say why work fails, lose nothing, and go on when there is room."""
+
+import fcntl
+import itertools
+import os
+import struct
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+from structlog.testing import capture_logs
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.base import Driver, Kind, Volume
+from lxdnode.drivers.storage.registry import find
+from lxdnode.node.storage.fullness import Fullness
+from tests.drivers.test_storage_conformance import C1, C2, CUSTOM, SNAPSHOT, loop_device
+from tests.harness.kernels import require_thin_pools
+
+MIB = 1 << 20
+FULL = '^Storage pool "small" has used 100% of its '
+
+
+@asynccontextmanager
+async def small(directory: Path, driver: str) -> AsyncIterator[Driver]:
+    """A pool with an empty custom volume, and c1, whose note says "before" in its snapshot and "kept" now."""
+    config = {"size": "128MiB", "volume.size": "1GiB"}
+    pool = find(driver)(directory, "small", await find(driver)(directory, "small", config).create())
+    try:
+        await pool.create_volume(CUSTOM)
+        write(await pool.create_volume(C1) / "note", b"before")
+        await pool.copy_volume(C1, SNAPSHOT)
+        write(pool.path(C1) / "note", b"kept")
+        yield pool
+    finally:
+        await pool.delete()
+
+
+def write(path: Path, content: bytes) -> None:
+    with path.open("wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+async def copy_too_much(pool: Driver, directory: Path) -> None:
+    other, large = find("dir")(directory, "large", {}), Volume(Kind.CUSTOM, "large")
+    await other.create()
+    try:
+        (await other.create_volume(large) / "file").write_bytes(b"x" * 130 * MIB)
+        await pool.copy_volume(large, C2, origin=other)
+    finally:
+        await other.delete()
+
+
+async def assert_goes_on(pool: Driver) -> None:
+    await pool.make_ready(C1)
+    write(pool.path(C1) / "more", b"written")
+    await pool.unmount()  # What is read then comes from the disk.
+    await pool.mount()
+    assert (await pool.copy_volume(C1, C2) / "note").read_text() == "kept"
+    async with pool.mounted(SNAPSHOT) as path:
+        assert (path / "note").read_text() == "before"
+
+
+async def test_each_crossing_is_told_once(tmp_path: Path) -> None:
+    async with small(tmp_path, "btrfs") as pool:
+        fullness, told = Fullness(lambda: [pool]), []
+        for share in (0.87, 0.91, 0.95, 0.87, 0.91, 0.5, 0.91):
+            await fill_to(pool, share)
+            with capture_logs() as records:
+                await fullness.look()
+            told.append((len(records), len(fullness.warnings())))
+        assert told == [(0, 0), (1, 1), (0, 1), (0, 1), (0, 1), (1, 0), (1, 1)]
+
+
+async def fill_to(pool: Driver, share: float) -> None:
+    file = pool.path(CUSTOM) / "filler"
+    file.touch()
+    space = os.statvfs(file)
+    used = space.f_blocks - space.f_bfree
+    size = file.stat().st_size + int((used + space.f_bavail) * share - used) * space.f_frsize
+    write(file, b"")
+    await trio.run_process(["btrfs", "filesystem", "sync", file.parent])
+    write(file, bytes(size))
+    await trio.run_process(["btrfs", "filesystem", "sync", file.parent])
+
+
+async def test_a_full_btrfs_loses_nothing(tmp_path: Path) -> None:
+    async with small(tmp_path, "btrfs") as pool:
+        with pytest.raises(OSError, match="No space left"):
+            write(pool.path(CUSTOM) / "filler", bytes(130 * MIB))
+        with pytest.raises(DriverError, match="No space left on device: make room"):
+            await copy_too_much(pool, tmp_path)
+        await pool.delete_volume(CUSTOM)
+        await assert_goes_on(pool)
+
+
+async def assert_refuses(pool: Driver, words: str) -> None:
+    with pytest.raises(OSError):
+        write(pool.path(C1) / "more", bytes(MIB))
+    for work in (partial(pool.create_volume, C2), partial(pool.restore_volume, SNAPSHOT, C1)):
+        with pytest.raises(DriverError, match=FULL + words):
+            await work()
+    fullness = Fullness(lambda: [pool])
+    await fullness.look()
+    [warning] = fullness.warnings()
+    assert words in warning
+
+
+@pytest.mark.lab
+async def test_a_full_thin_pool_says_so_and_loses_nothing(tmp_path: Path) -> None:
+    require_thin_pools()
+    async with small(tmp_path, "lvm") as pool:
+        with pytest.raises(DriverError, match=FULL + "space: delete"):
+            await copy_too_much(pool, tmp_path)
+        with pytest.raises(OSError):
+            write(pool.path(CUSTOM) / "filler", bytes(130 * MIB))
+        await assert_refuses(pool, "space: delete")
+        await pool.delete_volume(CUSTOM)
+        await assert_goes_on(pool)
+
+
+@pytest.mark.lab
+async def test_a_thin_pool_without_room_for_metadata_goes_on_as_it_advises(tmp_path: Path) -> None:
+    require_thin_pools()
+    with loop_device(tmp_path) as device:
+        async with small(tmp_path, "lvm") as pool:
+            use_up_metadata(b"small-LXDThinPool-tpool")
+            await assert_refuses(pool, "room for metadata: give its volume group more room")
+            await trio.run_process(["sync", "--file-system", pool.path(C1)], check=False)  # Its journal gives up.
+            await trio.run_process(["vgextend", "small", device])
+            await trio.run_process(["lvextend", "--poolmetadatasize", "+8M", "small/LXDThinPool"])
+            await assert_goes_on(pool)
+
+
+def use_up_metadata(name: bytes) -> None:
+    """Makes empty thin devices until the kernel refuses. `dmsetup message` would have to be started 900 times."""
+    target_message, size, start = 0xC138FD0E, 512, 312
+    head = struct.pack("5I28x128s", 4, 0, 0, size, start, name).ljust(start + 8, b"\0")
+    with open("/dev/mapper/control", "rb") as control, pytest.raises(OSError, match=r"not supported|No space"):
+        for number in itertools.count(1000):
+            fcntl.ioctl(control, target_message, (head + b"create_thin %d" % number).ljust(size, b"\0"))
