@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanage
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path, PurePath
-from typing import ClassVar, Protocol
+from typing import ClassVar, Protocol, Self
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import stream
@@ -294,6 +294,10 @@ class Sender(Driver):
         """Whether what comes from a pool of the same driver is better sent than copied one by one."""
         return origin.mount_point != self.mount_point
 
+    async def _can_receive(self, source: Volume, target: Volume, origin: Self) -> bool:
+        """Whether the stream of a volume makes one with the keys of `target`."""
+        return True
+
     async def copy_volumes(
         self,
         sources: Sequence[Volume],
@@ -302,7 +306,11 @@ class Sender(Driver):
         origin: Driver | None = None,
         still: Still | None = None,
     ) -> None:
-        if not isinstance(origin, type(self)) or not self._gains_by_streams(origin):
+        if not (
+            isinstance(origin, type(self))
+            and self._gains_by_streams(origin)
+            and all([await self._can_receive(*pair, origin) for pair in zip(sources, targets, strict=True)])
+        ):
             await super().copy_volumes(sources, targets, origin=origin, still=still)
             return
         async with Undo() as undo, aclosing(origin.send(sources)) as blocks:

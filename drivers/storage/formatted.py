@@ -58,8 +58,12 @@ class Formatted(Mounting):
             return False
         return not size or filesystems.can_shrink(kind) or size >= await self._size(source)
 
+    def _kind_for(self, volume: Volume) -> str:
+        """Which file system a new volume is to have."""
+        return volume.config.get("block.filesystem") or self._setting("volume.block.filesystem")
+
     async def _make(self, volume: Volume) -> None:
-        kind = volume.config.get("block.filesystem") or self._setting("volume.block.filesystem")
+        kind = self._kind_for(volume)
         size = parse_size(volume.config.get("size", "")) or parse_size(self._setting("volume.size"))
         await self._allot(volume, size, kind)
         await filesystems.make(await self._open(volume), kind, is_zeroed=self._is_zeroed)

@@ -199,6 +199,22 @@ def test_a_custom_volume_goes_where_it_is_used(pool: Place) -> None:
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
 
 
+def test_a_container_that_runs_is_copied_to_another_pool_as_streams(pool: Place) -> None:
+    launch(pool)
+    write(pool.one, "before")
+    pool.one.post(f"{C1}/snapshots", {"name": "s1"})
+    write(pool.one, "after")
+    pool.one.post(POOLS, {"name": "other", "driver": "ceph"})
+    devices = {"root": {"type": "disk", "path": "/", "pool": "other"}}
+    pool.one.post("/1.0/containers", {"name": "c2", "source": {"type": "copy", "source": "c1"}, "devices": devices})
+    assert "parent: other/container_c2" in pool.ceph.run("rbd", "info", "other/snapshot_c2%2Fs1")
+    assert read(pool.one, "c2") == "after"
+    pool.one.put("/1.0/containers/c2", {"restore": "s1"})
+    assert read(pool.one, "c2") == "before"
+    pool.one.delete("/1.0/containers/c2")
+    pool.one.delete(f"{POOLS}/other")
+
+
 @pytest.mark.extension("storage_ceph_force_osd_reuse")
 def test_an_osd_pool_of_another_server_is_only_used_by_who_says_so(pool: Place) -> None:
     config = {"ceph.osd.pool_name": "shared"}

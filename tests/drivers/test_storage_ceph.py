@@ -2,9 +2,12 @@
 Volumes themselves are in test_storage_conformance.py."""
 
 import json
+import os
+import struct
 import subprocess
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -13,6 +16,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.ceph import images as module
+from lxdnode.drivers.storage.ceph import streams
 from lxdnode.drivers.storage.ceph.access import Access
 from lxdnode.drivers.storage.ceph.devices import Devices
 from lxdnode.drivers.storage.ceph.images import Images
@@ -84,6 +88,67 @@ async def test_a_chain_of_clones_is_cut_before_the_kernel_refuses_it(
         await images.part(str(number + 1), always=False)
     await images.delete("1")
     assert "1" not in await images.names() and len(await images.names()) == 3
+
+
+def change(name: str, size: int, *extents: tuple[int, bytes]) -> None:
+    """Gives an image a size, and writes to it. Ceph gives up the room of zeros."""
+    records = b"".join(b"w" + struct.pack("<QQ", offset, len(data)) + data for offset, data in extents)
+    difference = b"rbd diff v1\ns" + struct.pack("<Q", size) + records + b"e"
+    subprocess.run(["rbd", "import-diff", "--no-progress", "-", f"p1/{name}"], input=difference, check=True)
+
+
+def digest(name: str) -> str:
+    return sha256(subprocess.check_output(["rbd", "export", "--no-progress", f"p1/{name}", "-"])).hexdigest()
+
+
+async def played(blocks: list[bytes]) -> AsyncIterator[bytes]:
+    for block in blocks:
+        yield block
+
+
+async def test_images_arrive_byte_for_byte_and_what_they_share_once(images: Images) -> None:
+    """Clones of a clone, which was written to, has given up room, and has grown and shrunk."""
+    await images.make("base", MIB)
+    change("base", 32 * MIB, (0, os.urandom(20 * MIB)), (25 * MIB - 7, b"across two blocks"))
+    await images.clone("base", "a")
+    await images.clone("a", "a0")
+    change("a", 40 * MIB, (5, b"new"), (4 * MIB, bytes(4 * MIB)), (11 * MIB, bytes(MIB)), (39 * MIB, b"end"))
+    await images.clone("a", "a1")
+    change("a1", 40 * MIB, (13 * MIB, b"only here"), (29 * MIB, b"and here"))
+    change("a", 31 * MIB + 512, (31 * MIB, b"last"))
+    names, copies = ["a0", "a1", "a"], ["b0", "b1", "b"]
+    before, sent = list(map(digest, names)), streams.send(images, names)
+    blocks = [await anext(sent)]
+    change("a", 32 * MIB, (0, bytes(4 * MIB)), (12 * MIB, b"too late"), (16 * MIB, bytes(4 * MIB)))
+    blocks += [block async for block in sent]
+    await streams.receive(images, copies, played(blocks))
+    assert list(map(digest, copies)) == before
+    assert sum(map(len, blocks)) < 30 * MIB
+    assert await ACCESS.rbd_json("snap", "ls", "p1/a") == await ACCESS.rbd_json("snap", "ls", "p1/b") == []
+    with pytest.raises(DriverError, match="ended too soon"):
+        await streams.receive(images, ["half"], played(blocks[:5]))
+
+
+@pytest.mark.parametrize("kind", ["ext4", "btrfs"])
+async def test_a_container_goes_to_another_pool_with_its_snapshot(ceph: Ceph, tmp_path: Path, kind: str) -> None:
+    """As streams, unless the kernel would take the copy of its file system for the original."""
+    require_ceph()
+    config, volumes = {"volume.size": "128MiB", "volume.block.filesystem": kind}, [Volume(Kind.SNAPSHOT, "c1/s"), C1]
+    one, two = [
+        find("ceph")(tmp_path, name, await find("ceph")(tmp_path, name, config).create()) for name in ("from", "to")
+    ]
+    (await one.create_volume(C1) / "note").write_text("before")
+    await one.copy_volume(C1, volumes[0])
+    (one.path(C1) / "note").write_text("now")
+    await two.copy_volumes(volumes, volumes, origin=one)
+    assert ("parent: to/container_c1" in ceph.run("rbd", "info", "to/snapshot_c1%2Fs")) is (kind == "ext4")
+    for volume, text in zip(volumes, ("before", "now"), strict=True):
+        await one.delete_volume(volume)
+        async with two.mounted(volume) as path:
+            assert (path / "note").read_text() == text
+        await two.delete_volume(volume)
+    await one.delete()
+    await two.delete()
 
 
 async def test_a_host_that_is_gone_is_shut_out_by_who_takes_its_image(

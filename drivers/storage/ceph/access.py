@@ -3,10 +3,14 @@
 Owns as whom they ask which cluster, and that they end when nobody answers; refuses to know what they are asked."""
 
 import json
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
+from subprocess import DEVNULL
 from typing import Any
 
-from lxdnode.drivers.command import run
+import trio
+
+from lxdnode.drivers.command import run, running
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Resources
 
@@ -39,14 +43,23 @@ class Access:
         """What `rbd` says, as data."""
         return json.loads(await self.rbd(*words, "--format", "json"))
 
+    def piping(
+        self, *words: str, stdin: int = DEVNULL, stdout: int = DEVNULL
+    ) -> AbstractAsyncContextManager[trio.Process]:
+        """`rbd` while it reads or writes a stream: see `command.running`."""
+        own = (*self._tool("rbd"), f"--client-mount-timeout={_PATIENCE}")
+        return running(*own, *words, "--no-progress", name=f"rbd {words[0]}", stdin=stdin, stdout=stdout)
+
+    def _tool(self, name: str) -> tuple[str, ...]:
+        return (name, "--cluster", self.cluster, "--id", self.user)
+
     async def ceph(self, *words: str) -> str:
         """Asks the monitors."""
         return await self._ask("ceph", f"--connect-timeout={_PATIENCE}", *words, limit=LIMIT)
 
     async def _ask(self, tool: str, *words: str, limit: float | None) -> str:
-        own = (tool, "--cluster", self.cluster, "--id", self.user)
         try:
-            return (await run(*own, *words, timeout=limit, name=f"{tool} {words[1]}")).decode()
+            return (await run(*self._tool(tool), *words, timeout=limit, name=f"{tool} {words[1]}")).decode()
         except DriverError as error:
             if _SILENCE not in str(error):
                 raise

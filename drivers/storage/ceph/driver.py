@@ -3,11 +3,11 @@
 Owns which image a volume is; leaves the words of `rbd` to `images.py`, and who may use an image to `devices.py`."""
 
 import socket
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing, asynccontextmanager
 from hashlib import sha256
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, Self
 from urllib.parse import quote, unquote
 
 import trio
@@ -15,8 +15,8 @@ import trio
 from lxdnode.drivers.config import filled, is_false, is_true, parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import disks
-from lxdnode.drivers.storage.base import Capabilities, Driver, Kind, Resources, Still, Volume
-from lxdnode.drivers.storage.ceph import devices
+from lxdnode.drivers.storage.base import Capabilities, Driver, Kind, Resources, Sender, Still, Volume
+from lxdnode.drivers.storage.ceph import devices, streams
 from lxdnode.drivers.storage.ceph.access import Access
 from lxdnode.drivers.storage.ceph.devices import Devices
 from lxdnode.drivers.storage.ceph.images import Images
@@ -30,7 +30,7 @@ _KIND, _OPTIONS = "block.filesystem", "block.mount_options"
 _GRAIN = 1 << 20
 
 
-class Ceph(Formatted):
+class Ceph(Formatted, Sender):
     """`source` is the OSD pool."""
 
     name: ClassVar[str] = "ceph"
@@ -166,9 +166,13 @@ class Ceph(Formatted):
     async def _resize(self, volume: Volume, size: int) -> None:
         await self._images.resize(self._name(volume), size)
 
+    async def _flush(self, volume: Volume) -> None:
+        """Has in the image of a volume what this host has written to it."""
+        if self.path(volume).is_mount():
+            await sync(self.path(volume))
+
     async def _clone(self, source: Volume, target: Volume) -> None:
-        if self.path(source).is_mount():
-            await sync(self.path(source))
+        await self._flush(source)
         await self._images.clone(self._name(source), self._name(target))
         if target.config.get(_OPTIONS) or source.kind is not Kind.IMAGE:  # It has those of its source else.
             await self.configure_volume(target)
@@ -181,6 +185,22 @@ class Ceph(Formatted):
             is_apart = source.kind is target.kind and is_false(self.config.get("ceph.rbd.clone_copy"))
             await self._images.part(self._name(target), always=is_apart)
         return path
+
+    async def _can_receive(self, source: Volume, target: Volume, origin: Self) -> bool:
+        """A stream brings the file system itself, as a clone does."""
+        return await origin._kind(source) == self._kind_for(target) and await origin._can_clone(source, target)
+
+    async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
+        await self._flush(volumes[-1])
+        async with aclosing(streams.send(self._images, [self._name(volume) for volume in volumes])) as blocks:
+            async for block in blocks:
+                yield block
+
+    async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
+        await streams.receive(self._images, [self._name(volume) for volume in volumes], chunks)
+        for volume in volumes:
+            await self.configure_volume(volume)
+            await self._appear(volume)
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
         await super().restore_volume(snapshot, volume)

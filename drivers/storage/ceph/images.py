@@ -3,8 +3,11 @@
 Owns that a clone outlives what it was made of. Ceph keeps a clone bound to its origin: an image that was removed and
 has clones is a zombie, which goes with the last of them."""
 
+import json
 import re
 import uuid
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 import trio
@@ -52,11 +55,16 @@ class Images:
     async def clone(self, source: str, target: str) -> None:
         """Makes one with what another one has at this moment, and its settings. The snapshot below it goes with the
         last that needs it."""
-        snapshot = f"{source}@{uuid.uuid4().hex}"
+        async with self.frozen(source) as snapshot:
+            await self._rbd("clone", snapshot, "--rbd-default-clone-format=2", *_PLAIN, self.access.image(target))
+
+    @asynccontextmanager
+    async def frozen(self, name: str) -> AsyncIterator[str]:
+        """Has a snapshot of one during the block."""
+        snapshot = f"{name}@{uuid.uuid4().hex}"
         await self._rbd("snap create", snapshot, "--no-progress")
         try:
-            words = ("--rbd-default-clone-format=2", *_PLAIN, self.access.image(target))
-            await self._rbd("clone", snapshot, *words)
+            yield snapshot
         finally:
             with trio.CancelScope(shield=True):
                 await self._rbd("snap rm", snapshot, "--no-progress")
@@ -114,7 +122,7 @@ class Images:
 
     async def settings(self, name: str) -> dict[str, str]:
         """What `set` has noted."""
-        found: dict[str, str] = await self.access.rbd_json("image-meta", "list", self.access.image(name))
+        found: dict[str, str] = json.loads(await self._rbd("image-meta list", name, "--format", "json") or "{}")
         return found
 
     async def set(self, name: str, key: str, value: str) -> None:
