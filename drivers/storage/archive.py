@@ -4,8 +4,9 @@ Owns the tools and their options, and that nothing is unpacked outside its volum
 and `backup.yaml` say."""
 
 import os
+import subprocess
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from lxdnode.drivers import jail
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import compressors
 from lxdnode.drivers.images.unpack import detect
+from lxdnode.drivers.storage import stream
 
 INDEX, DESCRIPTION = "backup/index.yaml", "backup/container/backup.yaml"
 HEADER = "backup/optimized_header.yaml"
@@ -36,10 +38,15 @@ async def pack(
     volumes = {"/container": container} | {f"/snapshots/{name}": path for name, path in snapshots.items()}
     with tempfile.TemporaryDirectory(prefix="lxd-node-") as scratch:
         _lay_out(Path(scratch), texts)
-        with _writing(target) as descriptor:
+        with writing(target) as descriptor:
             argv = _packing([name.removeprefix("/") for name in volumes], list(texts), compressor)
             await jail.run(*argv, reads={"/texts": Path(scratch), **volumes}, stdout=descriptor)
             await trio.to_thread.run_sync(os.fdatasync, descriptor)
+
+
+def streams_of(snapshots: Iterable[str]) -> list[str]:
+    """Where a tarball has the streams of these snapshots, and then that of the container."""
+    return [*(f"{SNAPSHOTS}/{name}.bin" for name in snapshots), f"{CONTAINER}.bin"]
 
 
 async def pack_streams(
@@ -48,7 +55,7 @@ async def pack_streams(
     """Writes a tarball of `texts` and of the `streams` that lie in the directory `stage`, by their paths in it. As
     `pack`."""
     _lay_out(stage, texts)
-    with _writing(target) as descriptor:
+    with writing(target) as descriptor:
         argv = ("tar", *compressors.for_tar(compressor), "--format=posix", "-cf", "-", "-C", "/stage", *texts, *streams)
         await jail.run(*argv, reads={"/stage": stage}, stdout=descriptor)
         await trio.to_thread.run_sync(os.fdatasync, descriptor)
@@ -62,7 +69,8 @@ def _lay_out(scratch: Path, texts: Mapping[str, bytes]) -> None:
 
 
 @contextmanager
-def _writing(path: Path) -> Iterator[int]:
+def writing(path: Path) -> Iterator[int]:
+    """The descriptor of an empty file that only root reads."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         yield descriptor
@@ -106,11 +114,19 @@ async def inflate(archive: Path, target: Path) -> Path:
         return archive
     room = os.statvfs(target.parent)
     most = room.f_bavail * room.f_frsize * 9 // 10  # A few megabytes of a stranger's can become more than any disk has.
-    with _writing(target) as descriptor:
+    with writing(target) as descriptor:
         limited = ("prlimit", f"--fsize={most}")
         argv = (*limited, _DECOMPRESSORS[option], "--stdout", "--decompress", "--force", "/archive")
         await jail.run(*argv, reads={"/archive": archive}, stdout=descriptor)
     return target
+
+
+async def blocks(plain: Path, member: str) -> AsyncGenerator[bytes, None]:
+    """A file of a plain tarball. DriverError, perhaps after many blocks."""
+    argv = ("tar", "--no-wildcards", "--occurrence=1", "-xOf", "/archive", member)
+    async with jail.running(*argv, name=f"reading {member}", reads={"/archive": plain}, stdout=subprocess.PIPE) as tool:
+        async for block in stream.blocks(tool):
+            yield bytes(block)
 
 
 async def unpack(plain: Path, member: str, volume: Path) -> None:

@@ -104,9 +104,9 @@ class Data:
             await self._storage.copy_container(pool, name, origin.container, snapshots, size, still)
 
     async def _unpack(self, pool: str, name: str, size: str, origin: source.Archive) -> None:
-        if origin.has_streams:
+        if origin.backend:
             names = [snapshot.name for snapshot in origin.snapshots]
-            await self._storage.unpack_container(pool, name, origin.path, names, size)
+            await self._storage.unpack_container(pool, name, origin.path, origin.backend, names, size)
             return
         unpack = partial(archive.unpack, origin.path)
         await self._storage.fill_container(pool, name, partial(unpack, archive.CONTAINER), size)

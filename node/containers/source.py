@@ -65,11 +65,11 @@ class SnapshotCopy(Origin):
 
 @dataclass(frozen=True, kw_only=True)
 class Archive(Origin):
-    """The plain tarball of a backup, with the snapshots in it. `has_streams`: of btrfs, instead of files."""
+    """The plain tarball of a backup, with the snapshots in it. `backend`: whose streams it has, "" for files."""
 
     path: Path
     snapshots: tuple[Snapshot, ...]
-    has_streams: bool = False
+    backend: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -209,10 +209,10 @@ class Storage(Pools):
             self.link(name, path)
 
     async def unpack_container(
-        self, pool: str, name: str, tarball: Path, snapshots: Sequence[str], size: str = ""
+        self, pool: str, name: str, tarball: Path, backend: str, snapshots: Sequence[str], size: str = ""
     ) -> None:
         """Makes the root volumes of a container and its snapshots of the streams in a tarball."""
-        await self.streams.unpack(pool, name, tarball, snapshots, size)
+        await self.streams.unpack(pool, name, tarball, backend, snapshots, size)
         self._link_all(pool, name)
 
     async def receive_from_member(self, cargo: Cargo, chunks: AsyncIterator[bytes], size: str = "") -> None:

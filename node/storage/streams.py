@@ -1,12 +1,12 @@
 """Containers as streams of btrfs, in which what a container and its snapshots share comes once: those that go to
-another member or server, and those of backups that have streams instead of files.
+another member or server, and those of backups that have streams instead of files, which may be those of ZFS too.
 
 Owns the place where streams are made and received: in the pool itself when that is on btrfs, so that snapshots go on
 sharing what they have in common, and else in a file system that is made for it. Refuses to know what a backup says, and
 what the streams of other drivers are, which members send each other as well: they need no such place."""
 
 import uuid
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -20,6 +20,7 @@ from lxdnode.drivers.storage.base import Driver, Sender, Still, Volume
 from lxdnode.drivers.storage.btrfs import places, streams
 from lxdnode.drivers.storage.btrfs.places import Place
 from lxdnode.drivers.storage.registry import find
+from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.migration.messages import Snapshot, Subvolume
 from lxdnode.node.migration.session import Sink
 from lxdnode.node.node import Node
@@ -58,8 +59,12 @@ class Streams:
         self.bases = Bases(node, pools)
 
     def are_native(self, pool: str) -> bool:
-        """Whether containers in this pool go to other servers, and into backups, as streams."""
+        """Whether containers in this pool go to other servers as streams."""
         return self._pools.driver(pool).capabilities.subvolumes
+
+    def are_saved(self, pool: str) -> bool:
+        """Whether they can go into backups as streams."""
+        return self.are_native(pool) or isinstance(self._pools.driver(pool), Zfs)
 
     def are_sent(self, pool: str) -> bool:
         """Whether members send each other containers in this pool as streams."""
@@ -76,9 +81,23 @@ class Streams:
         async with places.made(self._pools.driver(pool)) as place:
             paths = await place.copy(volumes_of(name, snapshots), still)
             for path in paths if description else ():
-                await tree.remove(path / _DESCRIPTION)  # Whoever made the image may have put a link there.
-                (path / _DESCRIPTION).write_bytes(description)
+                await _describe(path, description)
             yield await trio.to_thread.run_sync(places.seal, paths)
+
+    @asynccontextmanager
+    async def saving(
+        self, pool: str, name: str, snapshots: Sequence[str], still: Still | None, description: bytes
+    ) -> AsyncIterator[Callable[[Sequence[Path]], Awaitable[None]]]:
+        """As `sealed`, for a backup: the block gets what writes the streams, each into a new file."""
+        driver = self._pools.driver(pool)
+        if isinstance(driver, Zfs):
+            async with driver.copies(volumes_of(name, snapshots), still) as copies:
+                async with driver.mounted(copies[-1]) as path:
+                    await _describe(path, description)
+                yield partial(driver.save, copies)
+        else:
+            async with self.sealed(pool, name, snapshots, still, description) as found:
+                yield partial(_save, found)
 
     async def send(self, cargo: Cargo) -> AsyncIterator[bytes]:
         """The volumes of a container and of its snapshots."""
@@ -101,11 +120,15 @@ class Streams:
             raise DriverError(f'The driver of storage pool "{cargo.pool}" has no streams')
         return nullcontext(driver)
 
-    async def unpack(self, pool: str, name: str, tarball: Path, snapshots: Sequence[str], size: str) -> None:
-        """Makes the volumes of a container and of its snapshots, the oldest first, of what a plain tarball has. What
-        was made stays when it fails, for the caller to remove."""
-        driver = self._pools.driver(pool)
-        members = [*(f"{archive.SNAPSHOTS}/{one}.bin" for one in snapshots), f"{archive.CONTAINER}.bin"]
+    async def unpack(
+        self, pool: str, name: str, tarball: Path, backend: str, snapshots: Sequence[str], size: str
+    ) -> None:
+        """Makes the volumes of a container and of its snapshots, the oldest first, of what a plain tarball has: streams
+        of the driver `backend`. What was made stays when it fails, for the caller to remove."""
+        driver, members = self._pools.driver(pool), archive.streams_of(snapshots)
+        if backend == Zfs.name:
+            await _unpack_zfs(driver, tarball, dict(zip(members, volumes_of(name, snapshots, size), strict=True)))
+            return
         # One at a time: the kernel finds the base of a difference by its UUID, and could find that of another import.
         async with self._node.locks.hold(f"streams:{pool}", "import"), self._place(driver, tarball) as place:
             received = await streams.unpack(tarball, members, place.path)
@@ -158,6 +181,28 @@ class Streams:
             await _remove(path)
         for driver in self._pools.usable():
             await places.tidy(driver)
+
+
+async def _describe(path: Path, description: bytes) -> None:
+    await tree.remove(path / _DESCRIPTION)  # Whoever made the image may have put a link there.
+    (path / _DESCRIPTION).write_bytes(description)
+
+
+async def _save(sealed: Sequence[tuple[Path, Path | None]], files: Sequence[Path]) -> None:
+    for (path, base), file in zip(sealed, files, strict=True):
+        await streams.save(path, base, file)
+
+
+async def _unpack_zfs(driver: Driver, tarball: Path, volumes: Mapping[str, Volume]) -> None:
+    if not isinstance(driver, Zfs):
+        raise DriverError(
+            f'The backup has streams of ZFS, and storage pool "{driver.pool}" is not on ZFS: name one that is with '
+            "--storage, or export the container again without --optimized-storage"
+        )
+    await driver.unpack(tarball, volumes)
+    for volume in volumes.values():
+        async with driver.mounted(volume) as files:
+            await admit(files, _complete)
 
 
 def _open(directory: Path, size: str = "") -> Driver:

@@ -224,7 +224,7 @@ def tarball(**texts: str) -> bytes:
         (tarball(other="x"), 400, r"^Backup is missing index\.yaml$"),
         (tarball(index_yaml="- a list"), 400, r"^Could not parse the backup's index\.yaml: "),
         (tarball(index_yaml="name: x"), 400, r"^Backup is missing backup\.yaml$"),
-        (tarball(index_yaml="name: x\noptimized: true\nbackend: zfs"), 400, "export .* without --optimized-storage$"),
+        (tarball(index_yaml="name: x\noptimized: true\nbackend: lvm"), 400, "export .* without --optimized-storage$"),
         (
             tarball(index_yaml="name: x\npool: default", container__backup_yaml=DESCRIPTION),
             *(400, "the container has no root file system"),
@@ -323,3 +323,12 @@ def test_an_import_that_was_cut_short_is_undone(server: Daemon, large: str) -> N
     assert not any(volume.exists() for volume in volumes)
     give(server, content)
     assert server.get(f"/1.0/containers/{large}/snapshots") == [f"/1.0/containers/{large}/snapshots/s"]
+
+
+def test_streams_of_zfs_need_trust_and_a_pool_on_zfs(server: Daemon) -> None:
+    index = "name: x\npool: default\noptimized: true\nbackend: zfs"
+    content = tarball(index_yaml=index, container__backup_yaml=DESCRIPTION)
+    for query, words in (("", "streams of ZFS .* If you trust"), ("?trusted=true", '"default" is not on ZFS')):
+        with pytest.raises(ApiError, match=words):
+            server.ask("POST", f"/1.0/containers{query}", content, {"Content-Type": "application/octet-stream"})
+    assert "/1.0/containers/x" not in server.get("/1.0/containers")

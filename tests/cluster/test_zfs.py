@@ -77,6 +77,26 @@ def test_copies_are_clones_unless_they_may_not(pool: Daemon, fingerprint: str) -
     assert found == [f"{NAME}/containers", f"{NAME}/containers/c2", f"{NAME}/containers/c3"]
 
 
+def test_a_container_and_a_volume_go_to_another_pool_as_streams(pool: Daemon, fingerprint: str) -> None:
+    create(pool, "tank", "c1", fingerprint)
+    write(pool, "before")
+    pool.post(f"{C1}/snapshots", {"name": "s1"})
+    write(pool, "after")
+    pool.post(f"{POOLS}/tank/volumes/custom", {"name": "data"})
+    (pool.mounted / "storage-pools/tank/custom/data/note").write_text("kept")
+    pool.post(POOLS, {"name": "other", "driver": "zfs", "config": {"size": "1GiB", "zfs.pool_name": "lxdn-other"}})
+    pool.post(C1, {"migration": True, "pool": "other"})
+    pool.post(f"{POOLS}/tank/volumes/custom/data", {"name": "data", "pool": "other"})
+    origin = subprocess.check_output(["zfs", "list", "-H", "-o", "origin", "lxdn-other/snapshots/c1:s1"], text=True)
+    assert origin.startswith("lxdn-other/containers/c1@")
+    assert (pool.mounted / "storage-pools/other/custom/data/note").read_text() == "kept"
+    assert read(pool) == "after"
+    pool.put(C1, {"restore": "s1"})
+    assert read(pool) == "before"
+    for url in (C1, f"{POOLS}/other/volumes/custom/data", f"{POOLS}/other"):
+        pool.delete(url)
+
+
 def test_an_image_goes_though_its_container_has_no_room_left(pool: Daemon, fingerprint: str) -> None:
     create(pool, "tank", "c1", fingerprint, size="32MiB")
     pool.put(f"{C1}/state", {"action": "start"})

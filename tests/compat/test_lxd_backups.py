@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.harness.daemons import Daemon, within
+from tests.harness.kernels import require_zfs
 from tests.harness.lxd import Lxd
 
 pytestmark = pytest.mark.slow
@@ -120,6 +121,41 @@ def test_an_optimized_export_has_streams_that_both_read(
     for moment in (0, 1):
         other.lxc("restore", "sent", f"s{moment}")
         assert _mark(other, "sent") == (str(moment).encode(), "1000", "5")
+
+
+@pytest.fixture
+def tank(peers: dict[str, Daemon]) -> Iterator[str]:
+    """As `quick`, on ZFS."""
+    require_zfs()
+    for name, server in peers.items():
+        server.lxc("storage", "create", "tank", "zfs", "size=1GiB", f"zfs.pool_name=lxdn-{name}")
+    yield "tank"
+    for server in peers.values():
+        server.lxc("delete", "--force", "sent", check=False)
+        server.lxc("storage", "delete", "tank")
+
+
+@pytest.mark.lab
+def test_streams_of_zfs_come_from_lxd_and_go_back(peers: dict[str, Daemon], tank: str, tmp_path: Path) -> None:
+    lxd, server = peers["lxd"], peers["lxd-node"]
+    lxd.lxc("init", "bb", "sent", "--storage", tank)
+    _pass_moments(lxd, "sent", tmp_path / "mark")
+    lxd.lxc("export", "sent", f"{tmp_path}/theirs", "--optimized-storage")
+    lxd.lxc("delete", "sent")
+    server.lxc("config", "set", "backups.trusted", "true")
+    server.lxc("import", f"{tmp_path}/theirs")
+    server.lxc("start", "sent")
+    server.lxc("export", "sent", f"{tmp_path}/ours", "--optimized-storage")
+    server.lxc("stop", "--force", "sent")
+    with tarfile.open(tmp_path / "ours") as tarball:
+        assert tarball.getmember("backup/container.bin").size < tarball.getmember("backup/snapshots/s0.bin").size / 2
+    lxd.lxc("import", f"{tmp_path}/ours")
+    for one in (server, lxd):
+        assert _mark(one, "sent") == (b"2", "1000", "5")
+        for moment in (1, 0):
+            one.lxc("restore", "sent", f"s{moment}")
+            assert _mark(one, "sent") == (str(moment).encode(), "1000", "5")
+            one.lxc("delete", f"sent/s{moment}")
 
 
 @pytest.mark.parametrize("driver", ["btrfs", "dir"])

@@ -4,6 +4,7 @@ common with other drivers is in test_storage_conformance.py."""
 import os
 import subprocess
 import sys
+import tarfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -153,3 +154,43 @@ async def test_what_volumes_share_goes_to_another_pool_once(tmp_path: Path) -> N
         assert (await other.resources()).used < 2.5 * len(large)
         await other.delete_volume(C1)
         assert (other.path(C2) / "large").read_bytes() == large
+
+
+def packed(*files: Path) -> Path:
+    with tarfile.open(files[0].with_name("backup"), "w") as tarball:
+        for file in files:
+            tarball.add(file, file.name)
+    return files[0].with_name("backup")
+
+
+async def test_volumes_that_are_not_of_one_origin_go_through_a_backup(tmp_path: Path) -> None:
+    """A plain import makes such ones."""
+    volumes, copies = [SNAPSHOTS[0], C1], {"0": Volume(Kind.SNAPSHOT, "c2/s0"), "1": C2}
+    files = [tmp_path / name for name in copies]
+    async with made(tmp_path, "line") as pool:
+        for volume in volumes:
+            await pool.create_volume(volume)
+            async with pool.mounted(volume) as path:
+                (path / volume.kind).touch()
+        async with pool.copies(volumes, None) as spare:
+            await pool.save(spare, files)
+        await pool.unpack(packed(*files), copies)
+        for copy in copies.values():
+            async with pool.mounted(copy) as path:
+                assert [file.name for file in path.iterdir()] == [copy.kind]
+            await pool.delete_volume(copy)
+        assert set(await pool._all()) == set(volumes)
+        assert run("zfs", "list", "-H", "-r", "-t", "snapshot", "lxdn-line") == []
+
+
+async def test_a_backup_brings_no_properties_and_builds_on_no_other_volume(tmp_path: Path) -> None:
+    async with made(tmp_path, "wary") as pool:
+        await pool.create_volume(C1)
+        old, new = (f"lxdn-wary/containers/c1@{name}" for name in ("old", "new"))
+        run("zfs", "snapshot", old)
+        run("zfs", "snapshot", new)
+        for options in (["-p"], ["-i", old]):
+            run("sh", "-c", 'zfs send "$@" > "$0"', tmp_path / "stream", *options, new)
+            with pytest.raises(DriverError, match="stream is not a plain stream of ZFS"):
+                await pool.unpack(packed(tmp_path / "stream"), {"stream": C2})
+        assert await pool._all() == [C1]

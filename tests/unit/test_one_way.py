@@ -61,6 +61,8 @@ ELSEWHERE = {
     "drivers/storage/disks.py: device.open": "the size of a device that whoever makes the pool has named",
     "drivers/storage/lvm/place.py: run": "the loop device of a pool's own file",
     "drivers/storage/mounting.py: run": "mount and umount of a pool, and the top of a volume",
+    "drivers/storage/zfs/backups.py: command.run": "datasets, which the kernel reads",
+    "drivers/storage/zfs/backups.py: command.running": "a stream whose maker is trusted, which the kernel reads",
     "drivers/storage/zfs/datasets.py: run": "datasets",
     "drivers/storage/zfs/driver.py: _MODULE.read_text": "the version of the kernel's module",
     "drivers/storage/zfs/driver.py: run": "the top of a volume",

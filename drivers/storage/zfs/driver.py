@@ -3,17 +3,20 @@
 Owns which dataset a volume is; leaves the words of `zfs` to `datasets.py`."""
 
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import ClassVar
 
 import structlog
+import trio
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.config import filled, is_false, is_true, parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Kind, Resources, Sender, Volume
+from lxdnode.drivers.storage import tree
+from lxdnode.drivers.storage.base import DIRECTORIES, Capabilities, Kind, Resources, Sender, Still, Volume
 from lxdnode.drivers.storage.mounting import Mounting
-from lxdnode.drivers.storage.zfs import streams
+from lxdnode.drivers.storage.zfs import backups, streams
 from lxdnode.drivers.storage.zfs.datasets import Datasets, get
 from lxdnode.drivers.storage.zfs.place import Place
 from lxdnode.drivers.undo import Undo
@@ -121,6 +124,36 @@ class Zfs(Mounting, Sender):
         await streams.receive(self._datasets, [_name_of(volume) for volume in volumes], chunks)
         for volume in volumes:
             await self._appear(volume)
+
+    async def unpack(self, tarball: Path, volumes: Mapping[str, Volume]) -> None:
+        """Makes volumes of the streams of a backup: see `backups.unpack`."""
+        await backups.unpack(self._datasets, tarball, {member: _name_of(one) for member, one in volumes.items()})
+        for volume in volumes.values():
+            await self._appear(volume)
+
+    @asynccontextmanager
+    async def copies(self, volumes: Sequence[Volume], still: Still | None) -> AsyncIterator[list[Volume]]:
+        """Clones of what some volumes have now, during the block."""
+        copies = [streams.spare_volume() for _ in volumes]
+        await self.copy_volumes(volumes, copies, still=still)
+        try:
+            yield copies
+        finally:
+            with trio.CancelScope(shield=True):
+                for copy in copies:
+                    await self.delete_volume(copy)
+
+    async def save(self, copies: Sequence[Volume], files: Sequence[Path]) -> None:
+        """Writes the streams of a backup. The first of the `copies` is made equal to each of the others in turn."""
+        line, base = copies[0], ""
+        async with AsyncExitStack() as stack:
+            for copy, file in zip(copies, files, strict=True):
+                if base:
+                    async with self.mounted(copy) as source, self.mounted(line) as target:
+                        await tree.copy(source, target)
+                [snapshot] = await stack.enter_async_context(self._datasets.frozen(_name_of(line)))
+                await backups.save(snapshot, base, file)
+                base = snapshot
 
     async def configure_volume(self, volume: Volume) -> None:
         await self.set_quota(volume, parse_size(volume.config.get("size", "")))

@@ -12,12 +12,16 @@ import trio
 
 from lxdnode.drivers import command
 from lxdnode.drivers.storage import stream
+from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.zfs.datasets import Datasets, zfs
 
-_SPARE = "images/.streams-"
-"""Where a dataset comes that is no volume, but what several are clones of."""
 _RECEIVE = 'while [ $# != 0 ]; do zfs receive -u ${1:+-o "origin=$1"} "$2" || exit; shift 2; done'
 """Makes one snapshot after the other: each has before it the one that it is a clone of, or nothing."""
+
+
+def spare_volume() -> Volume:
+    """A new name for what is needed while streams are made or received. The next daemon removes what is left so."""
+    return Volume(Kind.IMAGE, f".streams-{uuid.uuid4()}")
 
 
 async def send(datasets: Datasets, names: Sequence[str]) -> AsyncGenerator[bytes, None]:
@@ -88,7 +92,7 @@ async def receive(datasets: Datasets, names: Sequence[str], chunks: AsyncIterato
             break
     line, _, rest = head.partition(b"\n")
     steps = json.loads(line)
-    spare = [f"{_SPARE}{uuid.uuid4()}" for _ in range(max(number for number, _base in steps) + 1 - len(names))]
+    spare = [str(spare_volume().path) for _ in range(max(number for number, _base in steps) + 1 - len(names))]
     places = [datasets.path(name) for name in (*names, *spare)]
     snapshots = [f"{places[number]}@{uuid.uuid4().hex}" for number, _base in steps]
     words = []

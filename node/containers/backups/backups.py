@@ -13,7 +13,6 @@ import structlog
 import trio
 
 from lxdnode.drivers.storage import archive, tree
-from lxdnode.drivers.storage.btrfs import streams as btrfs
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers.backups import format as backup_format
 from lxdnode.node.containers.backups import rules as backup_rules
@@ -73,9 +72,9 @@ class Backups:
             await self._write(author, "create", lambda draft: backup_rules.confirm(draft, container, id), undo)
 
     def _has_streams(self, container: str, backup: Backup) -> bool:
-        """Whether it is made of btrfs' streams. Where a pool has none, LXD makes plain backups as well."""
+        """Whether it is made of streams. Where a pool has none, LXD makes plain backups as well."""
         pool = expand(self._node.store.view(), container).container.pool
-        return backup.optimized_storage and self._storage.streams.are_native(pool)
+        return backup.optimized_storage and self._storage.streams.are_saved(pool)
 
     async def _pack_files(self, container: str, id: str, stage: Path, container_only: bool, compressor: str) -> None:
         async with self._node.locks.hold(container, "backup"):
@@ -103,14 +102,15 @@ class Backups:
                 found, live = expand(self._node.store.view(), container), self._runner.live(container)
                 snapshots = self._snapshots(found, container_only)
                 index, description = self._describe(found, snapshots, optimized=True)
-                names = [one.name for one in snapshots]
-                sealed = self._storage.streams.sealed(found.container.pool, found.name, names, pause(live), description)
-                volumes = await stack.enter_async_context(sealed)
-            targets = [*(f"{archive.SNAPSHOTS}/{name}.bin" for name in names), f"{archive.CONTAINER}.bin"]
+                pool, names = found.container.pool, [one.name for one in snapshots]
+                saving = self._storage.streams.saving(pool, found.name, names, pause(live), description)
+                save = await stack.enter_async_context(saving)
+            targets = archive.streams_of(names)
             await trio.Path(stage / archive.SNAPSHOTS).mkdir(mode=0o700, parents=True)
-            for (path, base), target in zip(volumes, targets, strict=True):
-                await btrfs.save(path, base, stage / target)
-        texts = {archive.INDEX: index, archive.HEADER: backup_format.write_header(names)}
+            await save([stage / target for target in targets])
+        texts = {archive.INDEX: index}
+        if self._storage.driver(pool).capabilities.subvolumes:
+            texts[archive.HEADER] = backup_format.write_header(names)
         await archive.pack_streams(self.path(id), stage, targets, texts, compressor)
 
     def _snapshots(self, found: Expanded, container_only: bool) -> list[Snapshot]:

@@ -132,7 +132,7 @@ def write(
         "pool": found.container.pool,
         **({"snapshots": [one.name for one in snapshots]} if snapshots else {}),
         "optimized": optimized,
-        "optimized_header": optimized,
+        "optimized_header": optimized and pool.driver == "btrfs",
         "type": "container",
         **({"config": description} if optimized else {}),
     }

@@ -10,7 +10,8 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic import wired
 from lxdnode.drivers.host.idmap import SMALLEST_RANGE
 from lxdnode.drivers.host.limits import usual_processes
-from lxdnode.node.containers.backups.format import Saved
+from lxdnode.drivers.storage.zfs.driver import Zfs
+from lxdnode.node.containers.backups.format import Index, Saved
 from lxdnode.node.containers.records import Devices
 from lxdnode.node.errors import NodeError
 from lxdnode.node.profiles.records import PROFILES
@@ -35,6 +36,7 @@ _LONGEST = 3600
 """Seconds for which a container may keep the others from starting after a reboot, or the host from ending."""
 _PROCESSES, _IDS = "limits.processes", "security.idmap.size"
 _OWN_NICS = ("bridged", "p2p")
+_STREAMS = "streams of ZFS (the kernel believes what they say)"
 
 
 def granted(config: Mapping[str, str], devices: Devices) -> list[str]:
@@ -69,14 +71,17 @@ def _describe(name: str, device: Mapping[str, str]) -> str:
     return f"device {name} ({what})"
 
 
-def check_backup(view: View, name: str, saved: Iterable[Saved]) -> None:
+def check_backup(view: View, index: Index, saved: Iterable[Saved]) -> None:
     """Refuses a backup whose container, or a snapshot of it, would have such rights, also by a profile of ours that it
     chooses. NodeError that names them."""
     found = dict.fromkeys(one for part in saved for one in (*granted(part.config, part.devices), *_chosen(view, part)))
+    if index.optimized and index.backend == Zfs.name:
+        found[_STREAMS] = None
     if found:
         raise NodeError(
-            f"The backup of {name} brings what gives it rights on this host: {', '.join(found)}. If you trust whoever "
-            'made it, import it again after "lxc config set backups.trusted true", or with ?trusted=true in the request'
+            f"The backup of {index.name} brings what gives it rights on this host: {', '.join(found)}. If you trust "
+            'whoever made it, import it again after "lxc config set backups.trusted true", or with ?trusted=true in '
+            "the request"
         )
 
 

@@ -15,6 +15,7 @@ from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.storage import archive
+from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.backups import format as backup_format
 from lxdnode.node.containers.backups import rights
@@ -104,7 +105,7 @@ async def restore(node: Node, containers: Lifecycle, tarball: Tarball, operation
             await _check_streams(tarball)
         saved, snapshots = await _read(tarball)
         if not wish.trusted:
-            rights.check_backup(view, index.name, [saved, *snapshots])
+            rights.check_backup(view, index, [saved, *snapshots])
         pool = _pool(view, index.pool)
         container = wanted(index.name, saved, pool if pool != index.pool else "")
         if wish.name and wish.name != index.name:
@@ -113,7 +114,7 @@ async def restore(node: Node, containers: Lifecycle, tarball: Tarball, operation
             container = replace(container, devices=_moved(view, container, view.named(POOLS, wish.pool)[1].name))
         plain = await archive.inflate(tarball.path, tarball.plain)
         records = tuple(snapshot(view, one) for one in snapshots)
-        origin = Archive(path=plain, snapshots=records, has_streams=index.optimized)
+        origin = Archive(path=plain, snapshots=records, backend=index.backend if index.optimized else "")
         await containers.create(str(uuid.uuid4()), container, origin, operation, author)
     finally:
         tarball.discard()
@@ -122,7 +123,8 @@ async def restore(node: Node, containers: Lifecycle, tarball: Tarball, operation
 async def _check_streams(tarball: Tarball) -> None:
     """NodeError for streams that would not become the whole container."""
     text = await archive.read(tarball.path, archive.HEADER) or b""
-    found = "" if tarball.index.backend == BACKEND else f'streams of the storage driver "{tarball.index.backend}"'
+    backend = tarball.index.backend
+    found = "" if backend in (BACKEND, Zfs.name) else f'streams of the storage driver "{backend}"'
     if more := await trio.to_thread.run_sync(backup_format.read_subvolumes, text):
         found = f"subvolumes of btrfs in the container ({', '.join(more)})"
     if found:
