@@ -179,8 +179,7 @@ def _left(server: Daemon) -> list[Path]:
     """What is there of an import that is under way, or broke off."""
     assert server.process is not None
     state = Path(f"/proc/{server.process.pid}/root{server.directory}")
-    places = ("streams", "storage-pools/fast/images")
-    return [path for place in places for path in (state / place).glob(".*")]
+    return [*state.glob("streams/*"), *state.glob("storage-pools/fast/images/.*")]
 
 
 def _mark(daemon: Daemon, name: str) -> tuple[bytes, str, str]:
