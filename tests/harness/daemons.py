@@ -64,7 +64,7 @@ def within(seconds: float, what: str, condition: Callable[[], Any]) -> Any:
 
 def unhurried(seconds: float) -> float:
     """A limit for what takes so long on an idle machine: longer by as many times as tasks want each processor."""
-    return seconds * max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1))
+    return seconds * max(PATIENCE, os.getloadavg()[0] / (os.cpu_count() or 1))
 
 
 _MARK = "LXD_NODE_STARTED_IN"
