@@ -14,10 +14,11 @@ from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanage
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path, PurePath
-from typing import ClassVar, Protocol
+from typing import ClassVar, Protocol, Self
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import stream
+from lxdnode.drivers.storage.gauges import Gauge
 from lxdnode.drivers.undo import Undo
 
 POOLS = "storage-pools"
@@ -210,6 +211,11 @@ class Driver(ABC):
     async def resources(self) -> Resources:
         """How full the pool is."""
 
+    async def gauges(self) -> list[Gauge]:
+        """How near the pool is to taking nothing more."""
+        found = await self.resources()
+        return [Gauge(found.used / (found.total or 1))]
+
     @abstractmethod
     async def create_volume(self, volume: Volume, *, image: ImageContent | None = None) -> Path:
         """Makes a volume, empty or from an image; returns its path. One that exists is an error, and stays."""
@@ -288,6 +294,10 @@ class Sender(Driver):
         """Whether what comes from a pool of the same driver is better sent than copied one by one."""
         return origin.mount_point != self.mount_point
 
+    async def _can_receive(self, source: Volume, target: Volume, origin: Self) -> bool:
+        """Whether the stream of a volume makes one with the keys of `target`."""
+        return True
+
     async def copy_volumes(
         self,
         sources: Sequence[Volume],
@@ -296,7 +306,11 @@ class Sender(Driver):
         origin: Driver | None = None,
         still: Still | None = None,
     ) -> None:
-        if not isinstance(origin, type(self)) or not self._gains_by_streams(origin):
+        if not (
+            isinstance(origin, type(self))
+            and self._gains_by_streams(origin)
+            and all([await self._can_receive(*pair, origin) for pair in zip(sources, targets, strict=True)])
+        ):
             await super().copy_volumes(sources, targets, origin=origin, still=still)
             return
         async with Undo() as undo, aclosing(origin.send(sources)) as blocks:

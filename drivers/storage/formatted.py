@@ -58,8 +58,12 @@ class Formatted(Mounting):
             return False
         return not size or filesystems.can_shrink(kind) or size >= await self._size(source)
 
+    def _kind_for(self, volume: Volume) -> str:
+        """Which file system a new volume is to have."""
+        return volume.config.get("block.filesystem") or self._setting("volume.block.filesystem")
+
     async def _make(self, volume: Volume) -> None:
-        kind = volume.config.get("block.filesystem") or self._setting("volume.block.filesystem")
+        kind = self._kind_for(volume)
         size = parse_size(volume.config.get("size", "")) or parse_size(self._setting("volume.size"))
         await self._allot(volume, size, kind)
         await filesystems.make(await self._open(volume), kind, is_zeroed=self._is_zeroed)
@@ -69,6 +73,9 @@ class Formatted(Mounting):
     async def _mount(self, volume: Volume, path: Path, options: str) -> None:
         own = await self._options(volume) or self._setting("volume.block.mount_options")
         await filesystems.mount(await self._open(volume), path, f"{own},{options}")
+
+    async def _is_usable(self, volume: Volume) -> bool:
+        return not await filesystems.has_given_up(self.path(volume))
 
     async def _fitted(self, target: Volume, source: Volume, origin: Driver) -> Volume:
         if not isinstance(origin, Formatted) or target.config.get("size"):
