@@ -84,5 +84,4 @@ class Bases:
             return False
         if abs(time.time() - base.path.stat().st_mtime) / _HOUR >= self._node.settings.number(_EXPIRY):
             return False
-        room = await base.pool.resources()
-        return room.used <= room.total * _FULLEST
+        return all(gauge.share <= _FULLEST for gauge in await base.pool.gauges())

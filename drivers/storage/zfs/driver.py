@@ -150,7 +150,7 @@ class Zfs(Mounting, Sender):
             for copy, file in zip(copies, files, strict=True):
                 if base:
                     async with self.mounted(copy) as source, self.mounted(line) as target:
-                        await tree.copy(source, target)
+                        await tree.restore(source, target)
                 [snapshot] = await stack.enter_async_context(self._datasets.frozen(_name_of(line)))
                 await backups.save(snapshot, base, file)
                 base = snapshot
