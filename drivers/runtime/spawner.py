@@ -214,6 +214,7 @@ def _begin(request: Request, descriptors: Sequence[int], report: int, inside: bo
     """Starts the command in a child, and writes its pid or why there is none to `report`. Never returns."""
     try:
         _close_all_but(report, *descriptors)  # Whoever gets the socket for requests is root of the host.
+        os.setsid()  # A signal to a process group (`kill 0`) reaches its members in all containers.
         os.write(report, b"%d" % _start_command(request, descriptors, inside))
     except Exception as error:
         os.write(report, (getattr(error, "strerror", None) or str(error)).encode())

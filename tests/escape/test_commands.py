@@ -233,3 +233,20 @@ def test_a_command_that_fails_on_its_way_in_imports_nothing_of_the_container(gue
     done = guest.server.lxc("exec", guest.name, "true", check=False)
     assert not (guest.rootfs / "imported").exists()
     assert b"The command is not run: PermissionError" in done.stderr
+
+
+def test_a_command_signals_no_command_of_another_container(guest: Guest, fingerprint: str) -> None:
+    """All without a terminal were in the spawner's process group, which `kill 0` reaches across namespaces."""
+    guest.power("start")
+    guest.server.lxc("launch", fingerprint, "other")
+    command = [*host_of(guest.server).enter, "lxc", "exec", "-T", "other", "--", "sh", "-c", "echo ready; cat"]
+    try:
+        with subprocess.Popen(
+            command, env=guest.server.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        ) as other:
+            assert other.stdout is not None
+            assert other.stdout.readline() == b"ready\n"
+            assert guest.run("kill -KILL 0")[0] == 128 + signal.SIGKILL
+            assert other.communicate(b"alive")[0] == b"alive"
+    finally:
+        guest.server.lxc("delete", "--force", "other")
