@@ -30,7 +30,9 @@ _RIGHTS = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS
 _WALLS = (
     # Programs go by /proc/self/fd; in a process namespace of its own /proc shows them alone, and no other's root. Who
     # could write it would set the host's core_pattern.
-    *("bwrap", "--unshare-pid", "--proc", "/proc", "--remount-ro", "/proc", "--cap-drop", "ALL"),
+    *("bwrap", "--unshare-pid", "--unshare-ipc", "--proc", "/proc", "--remount-ro", "/proc", "--cap-drop", "ALL"),
+    # That process is bubblewrap's. Its `exe` and `map_files` lead to programs and libraries by the host's own mounts.
+    *("--tmpfs", "/proc/1", "--remount-ro", "/proc/1"),
     *(word for right in _RIGHTS for word in ("--cap-add", f"CAP_{right}")),
     *(word for folder in ("/usr/bin", "/usr/lib", "/usr/lib64") for word in ("--ro-bind-try", folder, folder)),
     *(word for link in ("bin", "lib", "lib64") for word in ("--symlink", f"usr/{link}", f"/{link}")),
@@ -39,6 +41,7 @@ _DENIED = """
     mount umount2 pivot_root chroot open_tree move_mount mount_setattr fsopen fsconfig fsmount fspick setns unshare
     open_by_handle_at socket io_uring_setup ptrace process_vm_readv process_vm_writev pidfd_getfd bpf perf_event_open
     keyctl add_key request_key quotactl quotactl_fd swapon swapoff sethostname setdomainname syslog fanotify_init
+    bind connect sendto sendmsg sendmmsg
 """.split()
 _NEWER = range(467, 512)
 """The calls from Linux 6.15 on, which libseccomp may not know by name: the first one makes a writable copy of a mount.

@@ -1,8 +1,12 @@
 """A tool that an archive or a stream has taken over, against the walls of its jail."""
 
+import ctypes
+import socket
+
 import pytest
 
 from lxdnode.drivers import jail
+from lxdnode.drivers.errors import DriverError
 
 _WAYS = {
     # A copy of /proc that is not read-only, in which it could set the host's core_pattern.
@@ -16,3 +20,32 @@ _WAYS = {
 async def test_a_tool_gets_no_descriptor_that_leads_out(way: str) -> None:
     program = f"import ctypes, os; libc = ctypes.CDLL(None); print({_WAYS[way]})"
     assert await jail.run("/usr/bin/python3", "-c", program) == b"-1\n"
+
+
+async def output_of(program: str) -> str:
+    start = "import ctypes, glob, os, socket; libc = ctypes.CDLL(None)"
+    return (await jail.run("/usr/bin/python3", "-c", f"{start}\n{program}")).decode().strip()
+
+
+async def test_a_tool_changes_no_program_of_the_host() -> None:
+    """The first process is bubblewrap's, which has its libraries from mounts of the host. They opened for writing."""
+    links = 'glob.glob(b"/proc/*/map_files/*")'
+    assert await output_of(f"print([os.readlink(one) for one in {links} if os.access(one, os.W_OK)])") == "[]"
+
+
+async def test_a_tool_has_no_shared_memory_of_the_host() -> None:
+    libc = ctypes.CDLL(None)
+    memory = libc.shmget(0, 4096, 0o600)
+    assert memory >= 0
+    try:
+        assert await output_of(f"print(libc.shmat({memory}, None, 0))") == "-1"
+    finally:
+        libc.shmctl(memory, 0, None)  # IPC_RMID
+
+
+async def test_a_tool_sends_nothing_to_a_socket_of_the_host() -> None:
+    """One end of a pair can send to any abstract address."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as service:
+        service.bind("")
+        with pytest.raises(DriverError, match="PermissionError"):
+            await output_of(f"socket.socketpair(type=socket.SOCK_DGRAM)[0].sendto(b'x', {service.getsockname()!r})")
