@@ -1,5 +1,6 @@
 """Whether the loop runs while something is done that somebody else has made dear."""
 
+import gc
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -21,10 +22,14 @@ async def loop_runs(held: float = 0.5) -> AsyncIterator[None]:
             await trio.sleep(0.001)
             worst = max(worst, time.process_time() - before)
 
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(tick)
-        await trio.lowlevel.checkpoint()
-        yield
-        await trio.sleep(0.002)
-        nursery.cancel_scope.cancel()
-    assert worst < held
+    gc.freeze()  # As the daemon does. A search through all that pytest has collected would count as the work.
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(tick)
+            await trio.lowlevel.checkpoint()
+            yield
+            await trio.sleep(0.002)
+            nursery.cancel_scope.cancel()
+    finally:
+        gc.unfreeze()
+    assert worst < held, f"the loop was held for {worst:.2f} s"
