@@ -43,6 +43,7 @@ async def run(
     timeout: float | None = None,
     is_service: bool = False,
     name: str = "",
+    allowed: Collection[int] = (0,),
     pass_fds: Sequence[int] = (),
 ) -> bytes:
     """Runs `argv` to its end and returns its standard output.
@@ -50,7 +51,7 @@ async def run(
     `stdin`: the bytes that it reads, or a file descriptor. `stdout`: a file descriptor that takes its output (then
     b"" is returned). `is_service`: what it starts lives on when this daemon dies; a tool is ended by the next one
     (`end_orphans`). `name`: what errors call it, its first words if nothing is given. DriverError when it is missing,
-    fails, or takes more than `timeout` seconds (it is killed)."""
+    ends with a status that is not `allowed`, or takes more than `timeout` seconds (it is killed)."""
     environment = os.environ if env is None else env
     name = name or " ".join(str(word) for word in argv[:4])
     require(argv[0])
@@ -70,7 +71,7 @@ async def run(
             )
     except trio.TooSlowError:
         raise DriverError(f"{name} took more than {timeout:g} seconds and was ended") from None
-    if done.returncode:
+    if done.returncode not in allowed:
         raise DriverError(f"{name} failed: {_reason(done.stderr) or f'status {done.returncode}'}")
     return done.stdout or b""
 
@@ -82,10 +83,10 @@ async def run_to_end(*argv: str | Path, name: str = "") -> bytes:
         return await run(*argv, name=name, is_service=True)
 
 
-async def patiently(work: Callable[[], Awaitable[T]], busy: re.Pattern[str]) -> T:
+async def patiently(work: Callable[[], Awaitable[T]], busy: re.Pattern[str], seconds: float = _PATIENCE) -> T:
     """Does `work` again while its DriverError has words of `busy`, for some seconds: the kernel takes the mounts of a
     container down after its end, and udev looks into what is new."""
-    deadline = trio.current_time() + _PATIENCE
+    deadline = trio.current_time() + seconds
     while True:
         try:
             return await work()

@@ -97,9 +97,9 @@ class Mounting(Driver):
             await run("mount", "-t", "tmpfs", "-o", options, self.name, self.mount_point)
             _brought.discard(self.mount_point)
         close_pool(self.mount_point)
-        if self.mount_point not in _brought and not self.is_shared:
+        if self.mount_point not in _brought:
             await self._tidy()
-            for volume in sorted(await self._all(), key=lambda volume: volume.path):
+            for volume in [] if self.is_shared else sorted(await self._all(), key=lambda volume: volume.path):
                 await self._bring(volume)
             _brought.add(self.mount_point)
 
@@ -112,6 +112,8 @@ class Mounting(Driver):
                 await self.delete_volume(volume)
             else:
                 await self._appear(volume)
+            if volume.kind not in _LASTING:  # A daemon may have died while it looked into it.
+                await self._unmount(volume)
         except DriverError as error:
             logger.error("a volume cannot be used", pool=self.pool, volume=str(volume), error=str(error))
 

@@ -78,6 +78,54 @@ async def test_an_image_goes_of_which_a_killed_daemon_was_making_a_clone(ceph: C
     assert await images.names() == ["lxd_p1"]
 
 
+def break_off(ceph: Ceph, name: str) -> None:
+    """Leaves of an image what a killed `rbd create`, `clone` or `rm` can: it is listed, and cannot be opened."""
+    image = json.loads(ceph.run("rbd", "info", f"p1/{name}", "--format", "json"))["id"]
+    ceph.run("rados", "-p", "p1", "rm", f"rbd_header.{image}")
+
+
+async def test_half_an_image_of_a_killed_tool_is_removed(ceph: Ceph, images: Images) -> None:
+    await images.make("a", MIB)
+    break_off(ceph, "a")
+    await images.delete("a")
+    assert await images.names() == ["lxd_p1"]
+
+
+async def test_the_second_name_that_a_killed_rename_leaves_is_free(ceph: Ceph, images: Images) -> None:
+    await images.make("a", MIB)
+    for name in "bcde":
+        ceph.run("rados", "-p", "p1", "cp", "rbd_id.a", f"rbd_id.{name}")
+    await images.delete("b")
+    assert await images.size("a") == MIB
+    await images.make("c", 2 * MIB)
+    await images.clone("c", "d")
+    await images.rename("a", "e")
+    assert [await images.size(name) for name in "cde"] == [2 * MIB, 2 * MIB, MIB]
+
+
+async def test_an_image_goes_that_a_killed_tool_had_open(images: Images) -> None:
+    await images.make("a", MIB)
+    with watching("a"):
+        pass
+    await images.delete("a")
+    assert await images.names() == ["lxd_p1"]
+
+
+async def test_a_member_removes_what_its_killed_daemon_has_left(ceph: Ceph, images: Images) -> None:
+    for name in ("0", "a", "b", "zombie_alone", "zz"):
+        await images.make(name, MIB)
+    await images.clone("b", "c")
+    await images.delete("b")
+    break_off(ceph, "0")
+    break_off(ceph, "zz")
+    for member in ("me", "another"):
+        ceph.run("rbd", "snap", "create", "--no-progress", f"p1/a@{member}.1")
+    kept = set(await images.names()) - {"zombie_alone"}
+    await Images(ACCESS, "me").tidy()
+    assert set(await images.names()) == kept
+    assert [one["name"] for one in await ACCESS.rbd_json("snap", "ls", "p1/a")] == ["another.1"]
+
+
 async def test_a_chain_of_clones_is_cut_before_the_kernel_refuses_it(
     images: Images, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -156,6 +156,14 @@ async def test_a_volume_is_renamed_or_not_wherever_a_daemon_was_killed(pool: Fil
     assert steps > 2
 
 
+async def test_a_snapshot_into_which_a_killed_daemon_was_looking_is_unmounted(pool: Files) -> None:
+    await pool.create_volume(SNAPSHOT)
+    async with pool.mounted(SNAPSHOT) as path:
+        mounting._brought.clear()
+        await pool.mount()
+        assert not path.is_mount()
+
+
 async def test_a_volume_that_went_read_only_or_was_not_there_is_of_use_at_the_next_start(pool: Files) -> None:
     await pool.create_volume(C1)
     path, hidden = pool.path(C1), pool.file(C1).with_name("hidden")

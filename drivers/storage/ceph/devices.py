@@ -15,15 +15,13 @@ import trio
 
 from lxdnode.drivers.command import patiently, run
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.ceph.access import NO_IMAGE, Access
+from lxdnode.drivers.storage.ceph.access import NO_IMAGE, SILENT, Access
 
 _SYSTEM = Path("/sys/bus/rbd/devices")
 _BUSY = re.compile(r"Device or resource busy")
 _TAKEN = "already held"
 _AN_HOUR, _A_YEAR = "3600", str(365 * 24 * 3600)
 """Seconds for which a client is shut out. What it has not written yet may wait for as long as its host runs."""
-_SILENT = 40.0
-"""Seconds after which Ceph has noticed that a client is gone."""
 
 
 async def require() -> None:
@@ -96,13 +94,17 @@ class Devices:
         with suppress(FileNotFoundError):
             self.notes.rmdir()
 
+    def names(self) -> set[str]:
+        """The images that have devices on this host, or had one of this member."""
+        return {*self._noted(), *filter(None, (_image_of(entry, self.access.pool) for entry in _entries()))}
+
     def _noted(self) -> list[str]:
         """The images of which this member has devices."""
         return [link.name for link in self.notes.iterdir()] if self.notes.is_dir() else []
 
     def _mapped(self, name: str) -> list[Path]:
         """The devices of an image, those of other members on this host included."""
-        return [Path(f"/dev/rbd{entry.name}") for entry in _entries() if _is_of(entry, self.access.pool, name)]
+        return [Path(f"/dev/rbd{entry.name}") for entry in _entries() if _image_of(entry, self.access.pool) == name]
 
     async def _map(self, name: str) -> Path:
         # Each image has a client of its own: whoever takes one over shuts out no other.
@@ -113,7 +115,7 @@ class Devices:
 
     async def _lock(self, name: str, client: str) -> bool:
         """Locks an image for a client; True when it has only shut out one that is gone, and is to be called again."""
-        deadline = trio.current_time() + _SILENT
+        deadline = trio.current_time() + SILENT
         while not await self._has_locked(name, client):
             holders = await self._holders(name)
             if client in holders:
@@ -174,11 +176,12 @@ def _entries() -> Iterator[Path]:
     return _SYSTEM.iterdir() if _is_able() else iter(())
 
 
-def _is_of(entry: Path, pool: str, name: str) -> bool:
+def _image_of(entry: Path, pool: str) -> str:
+    """That of a device, "" unless it is in this OSD pool."""
     try:
-        return (_read(entry, "pool"), _read(entry, "name"), _read(entry, "current_snap")) == (pool, name, "-")
+        return _read(entry, "name") if (_read(entry, "pool"), _read(entry, "current_snap")) == (pool, "-") else ""
     except OSError:  # It has just gone.
-        return False
+        return ""
 
 
 def _client(device: Path) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import ClassVar, Self
 from urllib.parse import quote, unquote
 
+import structlog
 import trio
 
 from lxdnode.drivers.config import filled, is_false, is_true, parse_size
@@ -25,6 +26,7 @@ from lxdnode.drivers.storage.formatted import Formatted
 from lxdnode.drivers.storage.tree import sync
 from lxdnode.drivers.undo import Undo
 
+logger = structlog.get_logger(__name__)
 _KIND, _OPTIONS = "block.filesystem", "block.mount_options"
 """What is noted with an image."""
 _GRAIN = 1 << 20
@@ -45,7 +47,7 @@ class Ceph(Formatted, Sender):
 
     @property
     def _images(self) -> Images:
-        return Images(self._access)
+        return Images(self._access, self._host)
 
     @property
     def _devices(self) -> Devices:
@@ -91,6 +93,16 @@ class Ceph(Formatted, Sender):
 
     async def _detach(self) -> None:
         """The OSD pool is in nobody's way."""
+
+    async def _tidy(self) -> None:
+        try:
+            for name in self._devices.names():
+                volume = _volume_of(name, self._suffix)
+                if volume and (volume.kind.is_snapshot or volume.kind is Kind.IMAGE):
+                    await self._unmount(volume)
+            await self._images.tidy()
+        except DriverError as error:
+            logger.warning("what a daemon that died has left stays", pool=self.pool, error=str(error))
 
     # Volumes.
 
