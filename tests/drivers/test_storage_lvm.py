@@ -7,8 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.storage.lvm.driver import Lvm
 from lxdnode.drivers.storage.lvm.place import Place
-from tests.drivers.test_storage_conformance import loop_device
+from tests.drivers.test_storage_conformance import C1, C2, loop_device
+from tests.harness.kernels import require_thin_pools
+from tests.harness.namespaces import run
 
 GROUP = "lxdn-shared"
 
@@ -40,3 +43,38 @@ async def test_a_pool_that_goes_leaves_what_others_have_in_its_group(group: str,
     await place.release("")
     assert volumes() == ["database"]
     assert not await place.is_taken()
+
+
+def clone_until(message: int, trace: Path) -> None:
+    """Clones c1, by a tool that dies before one of its messages to the thin pool. Runs before find that call."""
+    strace = ("strace", "-o", str(trace), "-e", "trace=ioctl", "-P", "/dev/mapper/control")
+    disk = run("vgs", "--noheadings", "--options", "pv_name", "cut").strip()
+    alone = ("--devices", disk, "--config", "activation{monitoring=0}")  # Other devices would add calls.
+    clone = ("lvcreate", *alone, "-kn", "--snapshot", "--name", "containers_c2", "cut/containers_c1")
+    for _ in range(2):
+        run(*strace, *clone)
+        run("lvremove", *alone, "--force", "cut/containers_c2")
+    numbers = [number for number, call in enumerate(calls(trace), 1) if call == "DM_TARGET_MSG"]
+    run(*strace, "-e", f"inject=ioctl:signal=KILL:when={numbers[message]}", *clone, check=False)
+    run("dmsetup", "resume", "cut-LXDThinPool-tpool", "cut-containers_c1")  # After a boot none is suspended.
+    assert calls(trace)[-1] == "DM_TARGET_MSG" and calls(trace).count("DM_TARGET_MSG") == message + 1
+
+
+def calls(trace: Path) -> list[str]:
+    return [line.split(", ")[1] for line in trace.read_text().splitlines() if line.startswith("ioctl")]
+
+
+@pytest.mark.lab
+@pytest.mark.parametrize("message", [0, 1], ids=["noted", "made but not counted"])
+async def test_a_thin_pool_is_of_use_after_a_power_cut_within_a_clone(message: int, tmp_path: Path) -> None:
+    require_thin_pools()
+    pool = Lvm(tmp_path, "cut", await Lvm(tmp_path, "cut", {"size": "256MiB", "volume.size": "32MiB"}).create())
+    try:
+        (await pool.create_volume(C1) / "note").write_text("kept")
+        clone_until(message, tmp_path / "trace")
+        await pool.unmount()
+        await pool.mount()
+        await pool.delete_volume(C2)
+        assert (await pool.copy_volume(C1, C2) / "note").read_text() == "kept"
+    finally:
+        await pool.delete()

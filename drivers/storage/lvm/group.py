@@ -5,14 +5,20 @@ Owns their words; refuses to know pools and volumes. Sizes are bytes."""
 import json
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from lxdnode.drivers.command import patiently, run_to_end
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import disks, tree
 
 _BUSY = re.compile(r"in use|Can't remove open|is used by another device|Device or resource busy")
+_MADE_ALREADY = re.compile(r'\((\d+):(\d+)\) failed: File exists\s+Failed to process message "create_snap')
+"""With the numbers of the thin pool's device."""
+_NOT_MADE = "No data available"
+"""What the kernel says of a volume that its thin pool does not have."""
 _SETTINGS = ("--config", "activation{monitoring=0 error_when_full=1}")
 """No service watches thin pools to enlarge them: ours have all the room of their group. What does not fit into a full
 one fails at once, instead of after a minute in which everybody waits who writes."""
@@ -100,13 +106,33 @@ class Group:
     async def _change(self, *words: str | Path) -> None:
         """As `lvm`, for what changes the group, which is on its disks then. LVM leaves that in their caches, but a thin
         pool has its own part written: when a power cut made the two disagree, no volume could be made any more."""
-        await _patiently(*words)
+        try:
+            await _patiently(*words)
+        except DriverError as error:
+            if not (found := _MADE_ALREADY.search(str(error))):
+                raise
+            await self._end_transaction(*found.groups())
+            await _patiently(*words)
         for device in await self._devices():
             await tree.sync_device(Path(device))
 
+    async def _end_transaction(self, major: str, minor: str) -> None:
+        """LVM has a thin pool make a snapshot, and then count that. After a power cut between the two it asks for the
+        snapshot again before each change, and fails. Here the pool counts it, but only if it is one behind."""
+        [pool] = await _report("lvs", "lv", "transaction_id", f"{self.name}/{await self.thin_pool()}")
+        number = int(pool["transaction_id"])
+        message = f"set_transaction_id {number - 1} {number}"
+        with suppress(DriverError):  # Another change was first, or LVM says once more what is wrong.
+            await run_to_end("dmsetup", "message", "--major", major, "--minor", minor, "0", message)
+
     async def activate(self, on: bool) -> None:
-        """Has the devices of all logical volumes there, or gone."""
-        await _patiently("vgchange", "--activate", "y" if on else "n", self.name)
+        """Has the devices of all logical volumes there, or gone. One that LVM had only noted when the power was cut
+        gets none, and can be removed."""
+        try:
+            await _patiently("vgchange", "--activate", "y" if on else "n", self.name)
+        except DriverError as error:
+            if _NOT_MADE not in str(error):
+                raise
 
     async def volumes(self, thin_pool: str = "") -> list[str]:
         """The names of the logical volumes, or of those in a thin pool."""
