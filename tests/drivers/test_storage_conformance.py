@@ -18,7 +18,7 @@ from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.drivers.storage.registry import find
 from scripts import busybox
-from tests.harness import ceph
+from tests.harness import ceph, matrix
 from tests.harness.kernels import require_ceph, require_thin_pools, require_zfs
 
 C1 = Volume(Kind.CONTAINER, "c1")
@@ -59,6 +59,7 @@ async def pool(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
     with _source(driver, where, tmp_path) as config:
         made = find(driver)(tmp_path / "state", "p1", config)
         made = find(driver)(tmp_path / "state", "p1", await made.create())
+        matrix.note(request.param, made)
         yield made
         if isinstance(made, Ceph) and made.is_mounted:  # What others may have in it keeps such a pool from going.
             for volume in await made._all():

@@ -94,6 +94,12 @@ class Ceph:
             self._start("ceph-mgr", "one")
             within(60, "the manager knows the disk", lambda: '"num_osds":1' in self.run("ceph", "df", "-f", "json"))
 
+    def resume(self) -> None:
+        """Starts monitor and disk again after a boot, and waits until an OSD pool answers."""
+        self._start("ceph-mon", "one")
+        self._start("ceph-osd", "0")
+        self.run("rados", "ls", "--pool", self.run("rados", "lspools").split()[0])
+
     def _add_disk(self) -> None:
         disk, name = self._directory / "osd/block", str(uuid.uuid4())
         secret = self.run("ceph-authtool", "--gen-print-key").strip()
@@ -110,6 +116,7 @@ class Ceph:
         command = [*enter, daemon, "-f", "-i", name]
         environment = os.environ | self.environment
         self._daemons.append(subprocess.Popen(command, env=environment, stdout=output, stderr=output))
+        (self._directory / f"{daemon}.pid").write_text(str(self._daemons[-1].pid))
 
     def down(self) -> None:
         """Ends its daemons. What they kept stays until the directory goes."""

@@ -1,0 +1,44 @@
+"""`python -m tests.harness.held daemon`: the daemon, in which work stands still after a tool that a test names.
+
+So one death finds many operations, each at another step. Owns what a step is: a tool of the host that has changed
+something. What is asked, and what must hold afterwards, is `outage.py`'s."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from lxdnode.drivers.storage.zfs import datasets
+from lxdnode.node.cli import main
+
+_READS = re.compile(r"(lvs|vgs|pvs|blkid|zfs list|zfs get) |.* --format json")
+_run_process = trio.run_process
+
+
+async def _run(words: list[str], **options: Any) -> subprocess.CompletedProcess[bytes]:
+    done = await _run_process(words, **options)
+    if not _READS.match(" ".join(map(str, words))) and _is_last():
+        datasets._removing.clear()  # The work may have the one lock of its pool, which the next needs.
+        with trio.CancelScope(shield=True):
+            await trio.Event().wait()
+    return done
+
+
+def _is_last() -> bool:
+    """Counts down the steps in the file DIRECTORY.steps, which goes with the last one."""
+    file = Path(f"{os.environ['LXD_DIR']}.steps")
+    if not file.exists():
+        return False
+    if left := int(file.read_text()) - 1:
+        file.write_text(str(left))
+    else:
+        file.unlink()
+    return not left
+
+
+if __name__ == "__main__":
+    trio.run_process = _run  # type: ignore[assignment]  # It has overloads.
+    main()

@@ -1,0 +1,210 @@
+"""`scripts/lab power` and `scripts/lab kill`: a server with pools on LVM, ZFS and Ceph loses its power, or its daemon.
+
+A boot is dear, so one outage breaks off all: each operation (`cases.py`) once after each of its steps (`held.py`), and
+once wherever it happens to be. `before` prints what was asked and what was acknowledged, and `now` when the power is to
+be cut; `after` reads that, and judges. It takes the whole machine for itself."""
+
+import argparse
+import os
+import shutil
+import signal
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from itertools import count, islice, product
+from pathlib import Path
+
+from scripts.busybox import assemble, find_busybox, unified
+from tests.harness import backends
+from tests.harness.cases import ASIDE, Case, listed, mark_of, operations
+from tests.harness.ceph import Ceph
+from tests.harness.daemons import ApiError, Daemon, within
+
+_SMALL = {"volume.size": "32MiB"}
+POOLS = {
+    "thin": {"driver": "lvm", "config": {"size": "4GiB", **_SMALL}},
+    "plain": {"driver": "lvm", "config": {"size": "8GiB", "lvm.use_thinpool": "false", **_SMALL}},
+    "zfs": {"driver": "zfs", "config": {"size": "4GiB"}},
+    "ceph": {"driver": "ceph", "config": {"ceph.osd.pg_num": "8", **_SMALL}},
+}
+_PLACE = Path("/var/lib/lxdn-outage")
+_WRITE_BACK = {"/proc/sys/vm/dirty_writeback_centisecs": "0", "/sys/module/zfs/parameters/zfs_txg_timeout": "3600"}
+"""The kernel writes no data by the clock: what nobody has synced is lost, also minutes later."""
+
+
+class Outage:
+    """A server with some of `POOLS`, in each of which a container runs."""
+
+    def __init__(self, pools: list[str]) -> None:
+        self._pools = pools
+        self._server = Daemon(_PLACE / "server")
+        self._ceph = Ceph(_PLACE / "ceph", None)
+        self._clients = ThreadPoolExecutor(1000)
+        os.environ.update(self._ceph.environment)
+
+    # Before.
+
+    def found(self) -> None:
+        server = self._server
+        if "ceph" in self._pools:
+            self._ceph.up()
+        os.sync()
+        server.program = [sys.executable, "-m", "tests.harness.held"]
+        server.start().wait_ready()
+        image = server.ask("POST", "/1.0/images", unified(assemble(find_busybox())))
+        server.post("/1.0/images/aliases", {"name": "bb", "target": image["metadata"]["fingerprint"]})
+        server.post("/1.0/storage-pools", {"name": ASIDE, "driver": "dir"})
+        for pool in self._pools:
+            server.post("/1.0/storage-pools", {"name": pool} | POOLS[pool])
+            self._act(self._prepared(Case(pool, "create", "runs")))
+            server.put(f"{_running(pool)}/state", {"action": "start"})
+        for file in filter(os.path.exists, _WRITE_BACK):
+            Path(file).write_text(_WRITE_BACK[file])
+
+    def hold(self, kinds: list[str], first: int, step: int) -> None:
+        """Has operations stand still after each `step`th of their steps, until one comes to its end."""
+        for pool, kind in product(self._pools, kinds):
+            for steps in count(first, step):
+                if not self._is_held(self._prepared(Case(pool, kind, str(steps))), steps):
+                    break
+
+    def _is_held(self, case: Case, steps: int) -> bool:
+        order = Path(f"{self._server.directory}.steps")
+        order.write_text(str(steps))
+        asked = self._clients.submit(self._act, case)
+        within(60, f"{case} ends or stands still", lambda: asked.done() or not order.exists())
+        if not order.exists():
+            return True
+        order.unlink()
+        asked.result()
+        return False
+
+    def rush(self, kinds: list[str]) -> None:
+        """Asks for all operations at once, and returns when half of them are done."""
+        cases = [self._prepared(Case(pool, kind, "rush")) for pool, kind in product(self._pools, kinds)]
+        for done in islice(as_completed([self._clients.submit(self._act, case) for case in cases]), len(cases) // 2):
+            done.result()
+
+    def kill(self) -> None:
+        """kill -9 of the daemon. Ceph and containers run on."""
+        self._server.kill()
+
+    def _prepared(self, case: Case) -> Case:
+        case.prepare(self._server)
+        _say(f"asked {case.pool} {case.kind} {case.label}")
+        return case
+
+    def _act(self, case: Case) -> None:
+        case.act(self._server)
+        _say(f"done {case.pool} {case.kind} {case.label}")
+
+    # After.
+
+    def start(self, *, booted: bool) -> None:
+        if booted and "ceph" in self._pools:
+            self._ceph.resume()
+        self._server.start().wait_ready(120)
+
+    def faults(self, cases: dict[Case, bool]) -> Iterator[str]:
+        """What does not hold, in words. `cases`: whether each was acknowledged. Nothing is left afterwards."""
+        server = self._server
+        yield from self._on_the_host()
+        volumes = [volume for pool in (*self._pools, ASIDE) for volume in listed(server, pool)]
+        for case, is_done in cases.items():
+            found = {volume: self._mark(volume) for volume in volumes if f" {case}-" in volume}
+            if found != case.operation.after and (is_done or found != case.operation.before):
+                yield f"{case}, {'acknowledged' if is_done else 'under way'}, has left {found}"
+        for pool in self._pools:
+            server.put(f"{_running(pool)}/state", {"action": "stop", "force": True})  # Refused unless it runs.
+            for kind in ("create", "volume-create"):
+                Case(pool, kind, "later").act(server)
+        self._empty()
+        yield from self._on_the_host()
+        for pool in (*self._pools, ASIDE):
+            server.delete(f"/1.0/storage-pools/{pool}")
+        yield from _lasting(lambda: backends.remains(server))
+
+    def close(self) -> None:
+        """Leaves the machine ready for the next outage."""
+        self._server.stop()
+        for file in _PLACE.glob("ceph/*.pid"):  # They may be of `before`.
+            os.kill(int(file.read_text()), signal.SIGKILL)
+        shutil.rmtree(_PLACE)
+
+    def _mark(self, volume: str) -> str:
+        try:
+            return mark_of(self._server, volume)
+        except (ApiError, OSError) as error:
+            return f"unreadable: {error}"
+
+    def _on_the_host(self) -> Iterator[str]:
+        yield from _lasting(lambda: (one for pool in self._pools for one in backends.faults(self._server, pool)))
+        yield from (f"unknown: {one}" for one in self._server.get("/internal/cluster/status")["unknown"])
+
+    def _empty(self) -> None:
+        for collection in ("containers", *(f"storage-pools/{pool}/volumes/custom" for pool in self._pools)):
+            for url in self._server.get(f"/1.0/{collection}"):
+                self._server.delete(url)
+
+
+def _running(pool: str) -> str:
+    return f"/1.0/containers/{Case(pool, 'create', 'runs')}-a"
+
+
+def _lasting(look: Callable[[], Iterable[str]]) -> list[str]:
+    """The faults that are still there after a while: a daemon that is ready goes on removing half volumes."""
+    try:
+        within(6, "no faults", lambda: not list(look()))
+    except AssertionError:
+        return list(look())
+    return []
+
+
+def _say(line: str) -> None:
+    """In one piece, whichever thread speaks."""
+    os.write(1, f"{line}\n".encode())
+
+
+def _judge(outage: Outage, said: Iterable[str]) -> int:
+    cases = {Case(*words[1:]): words[0] == "done" for words in map(str.split, said) if words != ["now"]}
+    faults = 0
+    for fault in outage.faults(cases):
+        _say(fault)
+        faults += 1
+    for pool in dict.fromkeys(case.pool for case in cases):
+        done = [is_done for case, is_done in cases.items() if case.pool == pool]
+        _say(f"{pool}: {done.count(True)} operations acknowledged, {done.count(False)} broken off")
+    _say(f"{faults} faults")
+    if not faults:
+        outage.close()
+    return 1 if faults else 0
+
+
+def main() -> int:
+    """0 when all holds."""
+    parser = argparse.ArgumentParser(prog="scripts/lab", description=__doc__)
+    parser.add_argument("part", choices=("before", "after"))
+    parser.add_argument("outage", choices=("power", "kill"))
+    parser.add_argument("--pool", action="append", choices=list(POOLS))
+    parser.add_argument("--operation", action="append", choices=list(operations()))
+    parser.add_argument("--first", type=int, default=1, help="of the steps of each operation")
+    parser.add_argument("--step", type=int, default=1, help="every so many; 0 for none")
+    options = parser.parse_args()
+    outage, kinds = Outage(options.pool or list(POOLS)), options.operation or list(operations())
+    if options.part == "after":
+        outage.start(booted=options.outage == "power")
+        return _judge(outage, sys.stdin)
+    try:
+        outage.found()
+        outage.hold(kinds if options.step else [], options.first, options.step)
+        outage.rush(kinds)
+        _say("now")
+        if options.outage == "power":
+            signal.pause()
+    finally:
+        outage.kill()
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
