@@ -58,8 +58,6 @@ class Outage:
             server.post("/1.0/storage-pools", {"name": pool} | POOLS[pool])
             self._act(self._prepared(Case(pool, "create", "runs")))
             server.put(f"{_running(pool)}/state", {"action": "start"})
-        for file in filter(os.path.exists, _WRITE_BACK):
-            Path(file).write_text(_WRITE_BACK[file])
 
     def hold(self, kinds: list[str], first: int, step: int) -> None:
         """Has operations stand still after each `step`th of their steps, until one comes to its end."""
@@ -196,6 +194,8 @@ def main() -> int:
         return _judge(outage, sys.stdin)
     try:
         outage.found()
+        for file in filter(os.path.exists, _WRITE_BACK if options.outage == "power" else ()):
+            Path(file).write_text(_WRITE_BACK[file])
         outage.hold(kinds if options.step else [], options.first, options.step)
         outage.rush(kinds)
         _say("now")
