@@ -61,4 +61,4 @@ def test_a_copy_keeps_what_the_target_knows() -> None:
     config = {"size": "1GB", "block.filesystem": "xfs", "user.x": "y", "zfs.use_refquota": "true"}
     assert keys.fitting_volume_keys("btrfs", config) == {"size": "1GB"}
     assert keys.fitting_volume_keys("dir", config) == {}
-    assert keys.known_volume_keys("dir", config | {"snapshots.expiry": "1d"}) == {"user.x": "y"}
+    assert keys.known_volume_keys("dir", config | {"snapshots.schedule": "@daily"}) == {"user.x": "y"}

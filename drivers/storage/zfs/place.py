@@ -56,11 +56,12 @@ class Place:
         size = ""
         if not await self.is_taken():
             size = await self._make()
+        await self.make_folders()
         source = str(self._file) if self._is_own_file else self.dataset
         return {"source": source, "size": size or self._config.get("size", ""), "zfs.pool_name": self.dataset}
 
     async def make_folders(self) -> None:
-        """Has the datasets that hold volumes. A pool of an older version lacks some."""
+        """Has the datasets that hold volumes. A daemon that died, or an older version, has made only some."""
         there = await Datasets(self.dataset).all()
         for directory, _mode in DIRECTORIES.values():
             if directory not in there:
