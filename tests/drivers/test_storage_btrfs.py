@@ -8,7 +8,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.btrfs import disk
 from lxdnode.drivers.storage.registry import find
-from tests.drivers.test_storage_conformance import loop_device
+from tests.harness.block import loop_device
 
 
 async def test_a_device_is_taken_on_which_a_daemon_that_died_has_made_the_pool(tmp_path: Path) -> None:

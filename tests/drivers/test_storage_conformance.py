@@ -19,6 +19,7 @@ from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.drivers.storage.registry import find
 from scripts import busybox
 from tests.harness import ceph, matrix
+from tests.harness.block import loop_device, mounted_btrfs
 from tests.harness.kernels import require_ceph, require_thin_pools, require_zfs
 
 C1 = Volume(Kind.CONTAINER, "c1")
@@ -96,31 +97,6 @@ def _source(driver: str, where: str, directory: Path) -> Iterator[dict[str, str]
     else:
         with loop_device(directory) as device:
             yield {"source": device}
-
-
-@contextmanager
-def loop_device(directory: Path) -> Iterator[str]:
-    """An empty block device."""
-    (directory / "disk").touch()
-    os.truncate(directory / "disk", 512 << 20)
-    device = subprocess.check_output(["losetup", "--find", "--show", directory / "disk"], text=True).strip()
-    try:
-        yield device
-    finally:
-        subprocess.run(["losetup", "--detach", device], check=True)
-
-
-@contextmanager
-def mounted_btrfs(directory: Path) -> Iterator[Path]:
-    """The top of a btrfs that somebody else uses as well."""
-    with loop_device(directory) as device:
-        (directory / "top").mkdir()
-        subprocess.run(["mkfs.btrfs", "--quiet", device], check=True)
-        subprocess.run(["mount", device, directory / "top"], check=True)
-        try:
-            yield directory / "top"
-        finally:
-            subprocess.run(["umount", directory / "top"], check=True)
 
 
 async def a_small_system(root: Path) -> None:

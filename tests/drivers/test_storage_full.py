@@ -17,7 +17,8 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Driver, Kind, Volume
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node.storage.fullness import Fullness
-from tests.drivers.test_storage_conformance import C1, C2, CUSTOM, SNAPSHOT, loop_device
+from tests.drivers.test_storage_conformance import C1, C2, CUSTOM, SNAPSHOT
+from tests.harness.block import loop_device
 from tests.harness.kernels import require_thin_pools
 
 MIB = 1 << 20

@@ -9,7 +9,8 @@ import pytest
 
 from lxdnode.drivers.storage.lvm.driver import Lvm
 from lxdnode.drivers.storage.lvm.place import Place
-from tests.drivers.test_storage_conformance import C1, C2, loop_device
+from tests.drivers.test_storage_conformance import C1, C2
+from tests.harness.block import loop_device
 from tests.harness.kernels import require_thin_pools
 from tests.harness.namespaces import run
 

@@ -38,7 +38,7 @@ elif verb == "list":
     found = ([one / name for one in above if (one / name).is_file()] for name in options[0].split(","))
     print("\\t".join(files[0].read_text() if files else "-" for files in found))
 """
-DIRECTORIES = ["containers", "custom", "images", "snapshots"]
+DIRECTORIES = ["containers", "custom", "custom-snapshots", "images", "snapshots"]
 
 
 @pytest.fixture

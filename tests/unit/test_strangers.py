@@ -5,6 +5,7 @@ import os
 import secrets
 import socket
 import time
+import timeit
 import tracemalloc
 from contextlib import suppress
 from pathlib import Path
@@ -187,14 +188,15 @@ OBJECT = {"fingerprint": "0" * 64, "properties": {"os": "busybox", "a.b": "c"}, 
     ],
 )
 def test_no_filter_holds_the_loop(text: str) -> None:
-    began = time.process_time()
-    try:
-        matches = parse(text)
-    except Invalid:
-        pass
-    else:
+    def apply() -> None:
+        try:
+            matches = parse(text)
+        except Invalid:
+            return
         assert not any(matches(OBJECT) for _ in range(50))
-    assert time.process_time() - began < QUICK
+
+    # The best of several: on a busy machine the same work takes more of the processor now and then.
+    assert min(timeit.repeat(apply, timer=time.process_time, number=1)) < QUICK
 
 
 async def test_a_filter_of_a_thousand_images_does_not_hold_the_loop(tmp_path: Path) -> None:
