@@ -72,7 +72,7 @@ async def pool(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
 def _source(driver: str, where: str, directory: Path) -> Iterator[dict[str, str]]:
     """The configuration of a pool with the `source` that `where` says."""
     if not where:
-        yield {}
+        yield {"ceph.osd.pg_num": "1"} if driver == "ceph" else {}  # Each test waits for its placement groups.
     elif driver == "dir":
         yield {"source": str(directory / "elsewhere")}
     elif where == "elsewhere":
@@ -201,9 +201,10 @@ async def test_an_image_that_does_not_unpack_leaves_no_volume(pool: Driver) -> N
 async def test_a_creation_that_is_cancelled_leaves_no_volume(pool: Driver) -> None:
     async def endless(root: Path) -> None:
         (root / "half").write_text("x")
+        scope.cancel()
         await trio.sleep_forever()
 
-    with trio.move_on_after(0.05):
+    with trio.CancelScope() as scope:
         await pool.create_volume(C1, image=ImageContent("f" * 64, endless))
     assert not await pool.has_volume(C1)
 
