@@ -63,12 +63,14 @@ class Outage:
         """Has operations stand still after each `step`th of their steps, until one comes to its end."""
         for pool, kind in product(self._pools, kinds):
             for steps in count(first, step):
-                if not self._is_held(self._prepared(Case(pool, kind, str(steps))), steps):
+                if not self.is_held(Case(pool, kind, str(steps))):
                     break
 
-    def _is_held(self, case: Case, steps: int) -> bool:
+    def is_held(self, case: Case) -> bool:
+        """Has an operation stand still after as many steps as its label says; False when it has fewer."""
+        self._prepared(case)
         order = Path(f"{self._server.directory}.steps")
-        order.write_text(str(steps))
+        order.write_text(case.label)
         asked = self._clients.submit(self._act, case)
         within(60, f"{case} ends or stands still", lambda: asked.done() or not order.exists())
         if not order.exists():
@@ -178,8 +180,7 @@ def _judge(outage: Outage, said: Iterable[str]) -> int:
     return 1 if faults else 0
 
 
-def main() -> int:
-    """0 when all holds."""
+def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="scripts/lab", description=__doc__)
     parser.add_argument("part", choices=("before", "after"))
     parser.add_argument("outage", choices=("power", "kill"))
@@ -187,8 +188,23 @@ def main() -> int:
     parser.add_argument("--operation", action="append", choices=list(operations()))
     parser.add_argument("--first", type=int, default=1, help="of the steps of each operation")
     parser.add_argument("--step", type=int, default=1, help="every so many; 0 for none")
-    options = parser.parse_args()
-    outage, kinds = Outage(options.pool or list(POOLS)), options.operation or list(operations())
+    parser.add_argument("--only", nargs="+", default=[], type=lambda text: Case(*text.split(":")))
+    return parser.parse_args()
+
+
+def _begin(outage: Outage, options: argparse.Namespace) -> None:
+    for case in options.only:
+        outage.is_held(case)
+    if not options.only:
+        kinds = options.operation or list(operations())
+        outage.hold(kinds if options.step else [], options.first, options.step)
+        outage.rush(kinds)
+
+
+def main() -> int:
+    """0 when all holds."""
+    options = _options()
+    outage = Outage(sorted({case.pool for case in options.only}) or options.pool or list(POOLS))
     if options.part == "after":
         outage.start(booted=options.outage == "power")
         return _judge(outage, sys.stdin)
@@ -196,8 +212,7 @@ def main() -> int:
         outage.found()
         for file in filter(os.path.exists, _WRITE_BACK if options.outage == "power" else ()):
             Path(file).write_text(_WRITE_BACK[file])
-        outage.hold(kinds if options.step else [], options.first, options.step)
-        outage.rush(kinds)
+        _begin(outage, options)
         _say("now")
         if options.outage == "power":
             signal.pause()
