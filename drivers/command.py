@@ -4,15 +4,15 @@ Owns what a failed tool means (DriverError with the tool's own words) and how on
 which was killed: it goes on writing into what the next one finishes or takes back. Refuses shells and joined command
 lines. A tool that works on files of a container or an image runs in `jail.py`."""
 
+import fcntl
 import math
 import os
 import re
 import select
 import shutil
 import signal
-import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import TypeVar
@@ -27,6 +27,8 @@ _PATIENCE = 10.0
 """Seconds that something may be in use still."""
 _WORDS = 2000
 """Most characters of a tool's own words in an error: some print a page of usage."""
+_MOST_SAID, _LOOKED_AT = 64 << 20, 64 << 10
+"""Bytes of complaints that are taken from a tool in `running`, and of each end of them that are read."""
 _FULL = re.compile("No space left on device|Disk quota exceeded")
 _MARK = "LXD_NODE_WAITS"
 """In the environment of a tool: pid and start time of the daemon that waits for it."""
@@ -44,7 +46,6 @@ async def run(
     is_service: bool = False,
     name: str = "",
     allowed: Collection[int] = (0,),
-    pass_fds: Sequence[int] = (),
 ) -> bytes:
     """Runs `argv` to its end and returns its standard output.
 
@@ -65,7 +66,6 @@ async def run(
                 check=False,
                 env=environment if is_service else marked(environment),
                 cwd=cwd,
-                pass_fds=pass_fds,
                 start_new_session=True,
                 deliver_cancel=_kill,
             )
@@ -106,21 +106,23 @@ def require(tool: str | Path) -> None:
 async def running(
     *argv: str | Path,
     name: str,
-    stdin: int = subprocess.DEVNULL,
-    stdout: int = subprocess.DEVNULL,
+    stdin: int | None = None,
+    stdout: int | None = None,
     env: Mapping[str, str] | None = None,
     allowed: Collection[int] = (0,),
     pass_fds: Sequence[int] = (),
 ) -> AsyncIterator[trio.Process]:
     """A tool that must end with an `allowed` status after the block, which moves its input and output; it is killed
-    when the block fails. `name`: what errors call the work. DriverError with the tool's words."""
+    when the block fails. `name`: what errors call the work. DriverError with the tool's words.
+
+    Without `stdin` it reads nothing, and without `stdout` its output counts among its words. Rejected: /dev/null,
+    whose mode a tool in a jail could change."""
     require(argv[0])
-    words = os.memfd_create("stderr")
-    try:
+    with _memory(0) as nothing, _memory(_MOST_SAID) as words:
         process = await trio.lowlevel.open_process(
             [str(word) for word in argv],
-            stdin=stdin,
-            stdout=stdout,
+            stdin=nothing if stdin is None else stdin,
+            stdout=words if stdout is None else stdout,
             stderr=words,
             env=marked(os.environ if env is None else env),
             pass_fds=pass_fds,
@@ -129,12 +131,29 @@ async def running(
         try:
             yield process
             if await process.wait() not in allowed:
-                text = _reason(os.pread(words, _WORDS, 0))
-                raise DriverError(f"{name} failed: {text or f'{argv[0]} ended with status {process.returncode}'}")
+                text = _reason(_ends(words))
+                raise DriverError(f"{name} failed: {text or f'status {process.returncode}'}")
         finally:
             await _end(process)
+
+
+@contextmanager
+def _memory(size: int) -> Iterator[int]:
+    """A file that takes memory as it is written, and no more than `size` bytes."""
+    file = os.memfd_create("tool", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    try:
+        os.ftruncate(file, size)
+        fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
+        yield file
     finally:
-        os.close(words)
+        os.close(file)
+
+
+def _ends(file: int) -> bytes:
+    """The beginning and the end of what was written to such a file."""
+    size = os.lseek(file, 0, os.SEEK_CUR)
+    last = min(size, _LOOKED_AT)
+    return os.pread(file, min(size - last, _LOOKED_AT), 0) + os.pread(file, last, size - last)
 
 
 async def _end(process: trio.Process) -> None:

@@ -8,7 +8,9 @@ and has no rights but over files. Refuses to know tools and their options. A sin
 import ctypes
 import errno
 import os
-import subprocess
+import struct
+import sys
+import termios
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import cache
@@ -23,8 +25,13 @@ Trees = Mapping[str, Path]
 """Directories, or files, by the names that a tool has for them (`/source`). None may be a link itself."""
 PATH = "/usr/bin"
 """Where a tool finds others."""
-_ENVIRONMENT = {"PATH": PATH, "XZ_DEFAULTS": "--memlimit-decompress=256MiB"}
-"""A file of xz or lzma says itself how much memory its reader takes: up to 4 GiB. The highest level takes 65 MiB."""
+_ENVIRONMENT = {
+    "PATH": PATH,
+    "XZ_DEFAULTS": "--memlimit-decompress=256MiB",
+    "TAR_OPTIONS": "--warning=no-unknown-keyword",
+}
+"""A file of xz or lzma says itself how much memory its reader takes: up to 4 GiB. The highest level takes 65 MiB.
+tar would use up the room for its complaints on each file that BSD's tar has packed."""
 _RIGHTS = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS_ADMIN")
 """SYS_ADMIN is for attributes `trusted.*` alone, which a Docker in a container keeps: what else it allows is denied."""
 _WALLS = (
@@ -46,24 +53,26 @@ _DENIED = """
 _NEWER = range(467, 512)
 """The calls from Linux 6.15 on, which libseccomp may not know by name: the first one makes a writable copy of a mount.
 A tool is told that the kernel lacks them."""
+_CLONE, _CLONE_RANGE = 0x40049409, 0x4020940D
+_IOCTLS = (_CLONE, _CLONE_RANGE, termios.FIONREAD, termios.FIONBIO)
+"""These act on one file. Others freeze, resize or shut down its whole file system."""
 _ALLOW, _FAIL = 0x7FFF0000, 0x00050000
+_LOAD, _IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
+_CALL_AT, _REQUEST_AT = 0, 24 if sys.byteorder == "little" else 28
+"""Where a filter finds the number of a call, and the half of its second argument that counts for `ioctl`."""
 
 
 async def run(
     *argv: str,
     reads: Trees | None = None,
     writes: Trees | None = None,
-    stdin: int | bytes = b"",
+    stdin: int | None = None,
     stdout: int | None = None,
-) -> bytes:
-    """Runs `argv` to its end and returns its standard output. It may read the trees of `reads` and change those of
-    `writes`. `stdin`, `stdout`: see `command.run`. DriverError."""
-    command.require(argv[0])
-    with _walls(reads or {}, writes or {}) as (walls, descriptors):
-        name = " ".join(argv[:4])
-        return await command.run(
-            *walls, *argv, name=name, stdin=stdin, stdout=stdout, env=_ENVIRONMENT, pass_fds=descriptors
-        )
+) -> None:
+    """Runs `argv` to its end. It may read the trees of `reads` and change those of `writes`. `stdin`, `stdout`: file
+    descriptors. DriverError."""
+    async with running(*argv, name=" ".join(argv[:4]), reads=reads, writes=writes, stdin=stdin, stdout=stdout):
+        pass
 
 
 @asynccontextmanager
@@ -72,14 +81,16 @@ async def running(
     name: str,
     reads: Trees | None = None,
     writes: Trees | None = None,
-    stdin: int = subprocess.DEVNULL,
-    stdout: int = subprocess.DEVNULL,
+    stdin: int | None = None,
+    stdout: int | None = None,
     allowed: Collection[int] = (0,),
     pass_fds: Sequence[int] = (),
+    ioctls: Sequence[int] = (),
 ) -> AsyncIterator[trio.Process]:
-    """As `run`, for a tool whose input or output the block moves: see `command.running`."""
+    """As `run`, for a tool whose input or output the block moves: see `command.running`. `ioctls`: the requests that
+    it needs besides those that all may make."""
     command.require(argv[0])
-    with _walls(reads or {}, writes or {}) as (walls, descriptors):
+    with _walls(reads or {}, writes or {}, ioctls) as (walls, descriptors):
         fds = (*descriptors, *pass_fds)
         async with command.running(
             *walls, *argv, name=name, stdin=stdin, stdout=stdout, env=_ENVIRONMENT, allowed=allowed, pass_fds=fds
@@ -88,7 +99,7 @@ async def running(
 
 
 @contextmanager
-def _walls(reads: Trees, writes: Trees) -> Iterator[tuple[list[str], list[int]]]:
+def _walls(reads: Trees, writes: Trees, ioctls: Sequence[int]) -> Iterator[tuple[list[str], list[int]]]:
     """The words that come before a tool's own, and the descriptors that go with them."""
     descriptors: list[int] = []
     words = list(_WALLS)
@@ -98,7 +109,7 @@ def _walls(reads: Trees, writes: Trees) -> Iterator[tuple[list[str], list[int]]]
                 descriptors.append(_open(path))
                 words += [option, str(descriptors[-1]), name]
         descriptors.append(os.memfd_create("filter"))
-        os.pwrite(descriptors[-1], _filter(), 0)
+        os.pwrite(descriptors[-1], _only_ioctls([*_IOCTLS, *ioctls]) + _filter(), 0)
         words += ["--remount-ro", "/"]  # It lies in the host's memory.
         yield [*words, "--seccomp", str(descriptors[-1]), "--"], descriptors
     finally:
@@ -114,10 +125,27 @@ def _open(path: Path) -> int:
         raise DriverError(f"{path} cannot be opened: {error.strerror}") from None
 
 
+def _only_ioctls(requests: Sequence[int]) -> bytes:
+    """The beginning of a filter, which denies all other requests. libseccomp cannot say "none of these"."""
+    program = [
+        (_LOAD, 0, 0, _CALL_AT),
+        (_IF_EQUAL, 0, len(requests) + 2, _libseccomp().seccomp_syscall_resolve_name(b"ioctl")),
+        (_LOAD, 0, 0, _REQUEST_AT),
+        *((_IF_EQUAL, len(requests) - index, 0, request) for index, request in enumerate(requests)),
+        (_RETURN, 0, 0, _FAIL | errno.ENOTTY),
+    ]
+    return b"".join(struct.pack("HBBI", *instruction) for instruction in program)
+
+
+@cache
+def _libseccomp() -> ctypes.CDLL:
+    return ctypes.CDLL("libseccomp.so.2")
+
+
 @cache
 def _filter() -> bytes:
     """The filter that denies a tool what is no work on files, as the kernel takes it."""
-    library = ctypes.CDLL("libseccomp.so.2")
+    library = _libseccomp()
     library.seccomp_init.restype = ctypes.c_void_p
     rules = ctypes.c_void_p(library.seccomp_init(ctypes.c_uint32(_ALLOW)))
     file = os.memfd_create("filter")

@@ -2,6 +2,7 @@
 
 import ctypes
 import socket
+import tempfile
 
 import pytest
 
@@ -16,15 +17,37 @@ _WAYS = {
 }
 
 
-@pytest.mark.parametrize("way", _WAYS)
-async def test_a_tool_gets_no_descriptor_that_leads_out(way: str) -> None:
-    program = f"import ctypes, os; libc = ctypes.CDLL(None); print({_WAYS[way]})"
-    assert await jail.run("/usr/bin/python3", "-c", program) == b"-1\n"
-
-
 async def output_of(program: str) -> str:
     start = "import ctypes, glob, os, socket; libc = ctypes.CDLL(None)"
-    return (await jail.run("/usr/bin/python3", "-c", f"{start}\n{program}")).decode().strip()
+    with tempfile.TemporaryFile("w+") as output:
+        await jail.run("/usr/bin/python3", "-c", f"{start}\n{program}", stdout=output.fileno())
+        output.seek(0)
+        return output.read().strip()
+
+
+@pytest.mark.parametrize("way", _WAYS)
+async def test_a_tool_gets_no_descriptor_that_leads_out(way: str) -> None:
+    assert await output_of(f"print({_WAYS[way]})") == "-1"
+
+
+@pytest.mark.parametrize("high", [0, 1 << 32])
+async def test_a_tool_gives_no_orders_to_a_file_system(high: int) -> None:
+    """It could freeze or shut down that of /usr. This call only asks for the size of blocks (FIGETBSZ). The kernel
+    ignores the high half of its number."""
+    call = f"libc.ioctl(os.open('/usr/bin', 0), ctypes.c_uint64({high} | 2), ctypes.byref(ctypes.c_int()))"
+    assert await output_of(f"print({call})") == "-1"
+
+
+async def test_a_tool_holds_no_device_of_the_host() -> None:
+    """It could change the mode of /dev/null."""
+    async with jail.running("sh", "-c", "! [ -c /proc/self/fd/0 -o -c /proc/self/fd/1 ]", name="a look"):
+        pass
+
+
+async def test_complaints_of_a_tool_do_not_fill_the_memory() -> None:
+    """An archive of some kilobytes can have tar complain for gigabytes."""
+    with pytest.raises(DriverError, match="complaint"):
+        await jail.run("sh", "-c", "yes complaint | head -c 100M >&2")
 
 
 async def test_a_tool_changes_no_program_of_the_host() -> None:

@@ -19,6 +19,9 @@ from lxdnode.drivers.storage.btrfs import subvolumes
 _RECEIVE = 'ulimit -v "$0" && exec btrfs receive --quiet "/place/$1"'
 _UNPACK = 'ulimit -v "$2" && tar -xOf /archive "$0" | btrfs receive --quiet "/place/$1"'
 _JOIN = 'mkdir -p "/volume/$0" && exec cp -dR --preserve=all --reflink=auto /inner/. "/volume/$0/"'
+_IOCTLS = (0x5000940E, 0x50009417, 0x80089419, 0x4008941A, 0xC0C89425, 0xD0009411, 0xD0009412)
+"""What `btrfs receive` asks of the kernel: SUBVOL_CREATE, SNAP_CREATE_V2, SUBVOL_GETFLAGS, SUBVOL_SETFLAGS,
+SET_RECEIVED_SUBVOL, and TREE_SEARCH and INO_LOOKUP to find a base."""
 _MEMORY = 512 << 10
 """KiB for each tool: a command of a stream says itself how much of it is read at once, up to 4 GiB."""
 _PATIENCE, _PACE = 600.0, 256 << 10
@@ -60,7 +63,7 @@ async def take(chunks: AsyncIterator[bytes], place: Path, folder: str) -> None:
     command.require("btrfs")
     words = ("bash", "-c", _RECEIVE, str(_MEMORY), folder)
     async with jail.running(
-        *words, name=f"receiving {place}", writes={"/place": place}, stdin=subprocess.PIPE
+        *words, name=f"receiving {place}", writes={"/place": place}, stdin=subprocess.PIPE, ioctls=_IOCTLS
     ) as process:
         await stream.feed(process, chunks)
 
@@ -94,7 +97,9 @@ async def _unpack(archive: Path, member: str, place: Path, folder: str) -> None:
     limit = _PATIENCE + (await trio.Path(archive).stat()).st_size / _PACE
     try:
         with trio.fail_after(limit):
-            async with jail.running(*words, name=name, reads={"/archive": archive}, writes={"/place": place}):
+            async with jail.running(
+                *words, name=name, reads={"/archive": archive}, writes={"/place": place}, ioctls=_IOCTLS
+            ):
                 pass
     except trio.TooSlowError:
         raise DriverError(f"{name} took more than {limit:.0f} seconds and was ended") from None
