@@ -5,6 +5,8 @@ import os
 import tempfile
 from pathlib import Path
 
+import pytest
+
 from tests.harness.namespaces import run
 
 IDS = "root:100000:1000000000\n"
@@ -13,9 +15,11 @@ on the order in which packages were installed."""
 _CLONE_NEWNS = 0x20000
 
 
-def pytest_sessionstart() -> None:
+def pytest_sessionstart(session: pytest.Session) -> None:
     """Gives this process, and so all daemons and containers of the tests, a mount namespace in which these files say
     `IDS`. The host's own stay as they are."""
+    if session.config.pluginmanager.has_plugin("dsession"):
+        return  # This process only hands tests to others, each of which gets a namespace.
     if os.geteuid() != 0 or Path("/etc/subuid").read_text() == IDS:
         return  # No test with a container runs, or one of the tests has started us.
     if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNS):
