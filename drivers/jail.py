@@ -86,11 +86,13 @@ async def running(
     allowed: Collection[int] = (0,),
     pass_fds: Sequence[int] = (),
     ioctls: Sequence[int] = (),
+    denied: tuple[str, ...] = (),
 ) -> AsyncIterator[trio.Process]:
     """As `run`, for a tool whose input or output the block moves: see `command.running`. `ioctls`: the requests that
-    it needs besides those that all may make."""
+    it needs besides those that all may make. `denied`: more calls that fail for it."""
     command.require(argv[0])
-    with _walls(reads or {}, writes or {}, ioctls) as (walls, descriptors):
+    calls = _only_ioctls([*_IOCTLS, *ioctls]) + _filter(denied)
+    with _walls(reads or {}, writes or {}, calls) as (walls, descriptors):
         fds = (*descriptors, *pass_fds)
         async with command.running(
             *walls, *argv, name=name, stdin=stdin, stdout=stdout, env=_ENVIRONMENT, allowed=allowed, pass_fds=fds
@@ -99,8 +101,8 @@ async def running(
 
 
 @contextmanager
-def _walls(reads: Trees, writes: Trees, ioctls: Sequence[int]) -> Iterator[tuple[list[str], list[int]]]:
-    """The words that come before a tool's own, and the descriptors that go with them."""
+def _walls(reads: Trees, writes: Trees, calls: bytes) -> Iterator[tuple[list[str], list[int]]]:
+    """The words that come before a tool's own, and the descriptors that go with them. `calls`: its filter."""
     descriptors: list[int] = []
     words = list(_WALLS)
     try:
@@ -109,7 +111,7 @@ def _walls(reads: Trees, writes: Trees, ioctls: Sequence[int]) -> Iterator[tuple
                 descriptors.append(_open(path))
                 words += [option, str(descriptors[-1]), name]
         descriptors.append(os.memfd_create("filter"))
-        os.pwrite(descriptors[-1], _only_ioctls([*_IOCTLS, *ioctls]) + _filter(), 0)
+        os.pwrite(descriptors[-1], calls, 0)
         words += ["--remount-ro", "/"]  # It lies in the host's memory.
         yield [*words, "--seccomp", str(descriptors[-1]), "--"], descriptors
     finally:
@@ -143,14 +145,14 @@ def _libseccomp() -> ctypes.CDLL:
 
 
 @cache
-def _filter() -> bytes:
+def _filter(denied: tuple[str, ...]) -> bytes:
     """The filter that denies a tool what is no work on files, as the kernel takes it."""
     library = _libseccomp()
     library.seccomp_init.restype = ctypes.c_void_p
     rules = ctypes.c_void_p(library.seccomp_init(ctypes.c_uint32(_ALLOW)))
     file = os.memfd_create("filter")
     try:
-        errors = {library.seccomp_syscall_resolve_name(name.encode()): errno.EPERM for name in _DENIED}
+        errors = {library.seccomp_syscall_resolve_name(name.encode()): errno.EPERM for name in (*_DENIED, *denied)}
         for number, error in (errors | dict.fromkeys(_NEWER, errno.ENOSYS)).items():
             if library.seccomp_rule_add(rules, ctypes.c_uint32(_FAIL | error), number, 0):
                 raise DriverError(f"system call {number} cannot be denied to the tools of this host")

@@ -29,7 +29,7 @@ _FEATURES = {
 FEATURES = frozenset(_FEATURES)
 """What two sides may agree upon; both must have the same. Other servers know the first three alone. `checksum`: all
 files are read, since their times do not tell whether they are the same."""
-_VANISHED = 24
+VANISHED = 24
 """rsync's status, on both sides, when files went away while one read: the container runs."""
 
 
@@ -64,7 +64,7 @@ async def send(volume: Path, connection: Duplex, *, features: Collection[str] = 
     to_rsync, from_rsync = trio.lowlevel.FdStream(inside[1]), trio.lowlevel.FdStream(outside[0])
     async with to_rsync, from_rsync, AsyncExitStack() as stack:
         rsync = jail.running(
-            *argv, name=f"sending {volume}", reads={"/volume": volume}, allowed=(0, _VANISHED), pass_fds=ours
+            *argv, name=f"sending {volume}", reads={"/volume": volume}, allowed=(0, VANISHED), pass_fds=ours
         )
         try:
             process = await stack.enter_async_context(rsync)
@@ -84,7 +84,7 @@ async def receive(
         *("rsync", *_RECEIVER, *own, *_options(features), ".", "/volume/"),
         name=f"receiving {volume}",
         writes={"/volume": volume},
-        allowed=(0, _VANISHED),
+        allowed=(0, VANISHED),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     ) as process:

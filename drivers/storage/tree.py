@@ -14,16 +14,19 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import syncing
 from lxdnode.drivers.storage.base import Still, is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
+from lxdnode.drivers.storage.rsync import VANISHED
 
 _OPTIONS = ("-a", "-HAX", "--sparse", "--devices", "--delete", "--checksum", "--numeric-ids")
 _FILL = ("-dR", "--preserve=mode,ownership,timestamps,links,xattr", "--reflink=auto")
-_VANISHED = "(code 24)"
+_SLEEP = ("clock_nanosleep",)
+"""When its work is done, rsync sleeps twice for 20 ms before it looks whether its other processes have ended. Where it
+cannot sleep it looks at once. `--bwlimit` waits by another call."""
 _PAUSE = 0.2
 """Seconds for which a container stands still at first, in the hope that this is all."""
 
 
 async def fill(source: Path, target: Path, *, limit: str = "", still: Still | None = None) -> None:
-    """As `copy`, for a `target` that is empty: cp takes 60 ms for 300 files, rsync 90. What cp cannot do (a file
+    """As `copy`, for a `target` that is empty: cp is faster than rsync. What cp cannot do (a file
     vanished, an attribute that the target does not take), rsync finishes, or says why not.
 
     `still`: the source is a container that runs, and the copy is of one moment. A small one stands still for it; a
@@ -77,11 +80,9 @@ async def copy(source: Path, target: Path, *, limit: str = "") -> None:
 
     Files that vanish meanwhile are no failure: the source may be a container that runs."""
     words = ("rsync", *_OPTIONS, "--bwlimit", limit or "0", "/source/", "/target/")
-    try:
-        await jail.run(*words, reads={"/source": source}, writes={"/target": target})
-    except DriverError as error:
-        if _VANISHED not in str(error):
-            raise
+    reads, writes = {"/source": source}, {"/target": target}
+    async with jail.running(*words, name="rsync", reads=reads, writes=writes, allowed=(0, VANISHED), denied=_SLEEP):
+        pass
 
 
 async def restore(source: Path, target: Path, *, limit: str = "") -> None:

@@ -102,12 +102,15 @@ def choose_member(view: View, node: Node, target: str, forwarded: bool) -> int:
         return member_rules.targeted(view, target)
     if forwarded:
         return node.member
+    online = {member.number for member in node.members.online()} or {node.member}
+    able = online & node.members.reachable() or online
+    if len(able) == 1:
+        return min(able)
     held = Counter(container.member for _, container in view.all(CONTAINERS))
     for id in view.state.groups(SNAPSHOTS.name):
         if container := view.get(CONTAINERS, id):
             held[container.member] += len(view.documents(SNAPSHOTS.name, id))
-    online = {member.number for member in node.members.online()} or {node.member}
-    return min(online & node.members.reachable() or online, key=lambda number: (held[number], number))
+    return min(able, key=lambda number: (held[number], number))
 
 
 def decide(view: View, node: Node, asked: Asked) -> tuple[rules.Wanted, Origin]:

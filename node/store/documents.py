@@ -6,6 +6,7 @@ Owns how records become bytes and back, and the bookkeeping of names, references
 import re
 import time
 from collections.abc import Iterator, Mapping
+from functools import cache
 from typing import Any, Generic, TypeVar, get_args, get_origin
 
 import msgspec
@@ -36,6 +37,9 @@ class Mark(Record, frozen=True):
     owner: str = ""
 
 
+_fields = cache(msgspec.structs.fields)
+
+
 def overlay(record: type[msgspec.Struct], old: Any, new: dict[str, Any]) -> dict[str, Any]:
     """The map of a record laid over the map that is stored, keeping the fields that this version does not know
     (node/DESIGN.md, "Documents"), in nested records and in maps of records too. A map of free keys (`config`) is
@@ -43,7 +47,7 @@ def overlay(record: type[msgspec.Struct], old: Any, new: dict[str, Any]) -> dict
     if not isinstance(old, dict):
         return new
     merged = {**old, **new}
-    for field in msgspec.structs.fields(record):
+    for field in _fields(record):
         name, kind = field.encode_name, field.type
         before, after = old.get(name), new.get(name)
         if isinstance(kind, type) and issubclass(kind, msgspec.Struct) and isinstance(after, dict):
