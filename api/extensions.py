@@ -147,6 +147,7 @@ BEYOND = (
     Extension("custom_volume_snapshot_expiry", "proven"),
     Extension("storage_volume_state", "proven"),
     Extension("custom_volume_refresh", "proven"),
+    Extension("storage_pool_loop_resize", "proven"),
 )
 EXTENSIONS = (*LEVEL, *BEYOND)
 ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]

@@ -56,13 +56,13 @@ async def show_pool(call: Call) -> Response:
     return sync(_render(call, view, id, record, target), etag=_etag(call, view, record, target))
 
 
-@route("PUT", "/1.0/storage-pools/<name>", extension="storage", body=PoolPut)
+@route("PUT", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut)
 async def replace_pool(call: Call) -> Response:
-    """Replaces description and config; an absent one becomes empty."""
+    """Replaces description and config; an absent one becomes empty. With `target`: the keys of that member."""
     return await _change(call, merges=False)
 
 
-@route("PATCH", "/1.0/storage-pools/<name>", extension="storage", body=PoolPut)
+@route("PATCH", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut)
 async def patch_pool(call: Call) -> Response:
     """Lays config over by key; what is absent stays."""
     return await _change(call, merges=True)
@@ -105,12 +105,15 @@ async def _change(call: Call, *, merges: bool) -> Response:
     body = await call.json(PoolPut)
     view = await call.view()
     id, record = view.named(POOLS, call.arguments["name"])
-    call.match(_etag(call, view, record, None))
+    if (other := call.other_target(view)) is not None:
+        return forward(call, other)  # A request waits for its own member however long that takes.
+    target = call.target(view)
+    call.match(_etag(call, view, record, target))
     description, config = body.description, body.config or {}
     if merges:
         description = record.description if description is None else description
-        config = rules.shown_config(view, record, call.node.member, None) | config
-    await call.transact(lambda draft: rules.replace(draft, id, description or "", config, call.node.member))
+        config = rules.shown_config(view, record, call.node.member, target) | config
+    await call.transact(lambda draft: rules.replace(draft, id, description or "", config, call.node.member, target))
     await call.parts.storage.await_in_force(id)
     return empty()
 

@@ -198,6 +198,9 @@ class Driver(ABC):
     async def mount(self) -> None:
         """Brings a pool that exists into use; nothing when it is. The volumes of a shared one come by `make_ready`."""
 
+    async def grow(self) -> None:  # noqa: B027  # Some never lie in a file.
+        """Gives a pool that is in use, and lies in a file of its own, the larger `size` that it is to have by now."""
+
     @property
     @abstractmethod
     def is_mounted(self) -> bool:

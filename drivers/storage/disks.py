@@ -3,12 +3,15 @@
 Owns how large such a file is, and that no device is taken on which something is; refuses to know what is made there."""
 
 import os
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 
 import trio
 
+from lxdnode.drivers.command import run
+from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import tree
 
 FILES = "disks"
 """The directory below the state directory in which the files of pools are."""
@@ -30,6 +33,34 @@ def make_file(file: Path, size: int) -> None:
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     file.touch(mode=0o600)
     os.truncate(file, size)
+
+
+async def grow(file: Path, size: str, spread: Callable[[], Awaitable[object]]) -> None:
+    """Enlarges the file of a pool that is in use to `size`; `spread` has the pool take the new room. Nothing when it is
+    that large, or there is none. Can be repeated after a crash. DriverError."""
+    wanted, unfinished = parse_size(size), trio.Path(file.with_name(f".{file.name}.grows"))
+    if not await trio.Path(file).exists():
+        return
+    present = (await trio.Path(file).stat()).st_size
+    if present > wanted or (present == wanted and not await unfinished.exists()):
+        return
+    await unfinished.touch()
+    await tree.sync_names(file.parent)
+    try:
+        os.truncate(file, wanted)
+    except OSError as error:
+        await unfinished.unlink()
+        raise DriverError(f"{file} cannot grow to {size}: {error.strerror}. Give a smaller size") from None
+    await tree.sync_device(file)
+    if loop := await loop_of(file):
+        await run("losetup", "--set-capacity", loop)
+    await spread()
+    await unfinished.unlink()
+
+
+async def loop_of(file: Path) -> str:
+    """The block device that shows a file, "" for none. DriverError."""
+    return os.fsdecode(await run("losetup", "--noheadings", "--output", "NAME", "--associated", file)).strip()
 
 
 def given(source: str) -> Path:

@@ -15,7 +15,7 @@ class Gauge:
 
     share: float
     what: str = "space"
-    advice: str = "delete containers, snapshots, volumes or images in it, or enlarge what it lies on"
+    advice: str = 'delete containers, snapshots, volumes or images in it, or enlarge its "size" or what it lies on'
 
     def words(self, pool: str) -> str:
         """What to tell of a pool in which this runs out."""

@@ -54,7 +54,7 @@ def _mount_options(value: str) -> None:
 POOL = Table(
     "Invalid storage pool configuration key: {key}",
     [
-        Key("size", size, member=True, doc="Size of the loop file; bytes with a unit."),
+        Key("size", size, member=True, live=True, doc="Size of the loop file, which can grow; bytes with a unit."),
         Key("source", member=True, doc="Directory, block device, volume group, dataset or OSD pool."),
         Key("volatile.initial_source", member=True, extension="storage_volatile_initial_source",
             doc="What the client gave as source."),
@@ -174,7 +174,7 @@ def fitting_volume_keys(driver: str, config: Mapping[str, str]) -> dict[str, str
 
 def fixed_pool_keys(driver: str, changed: Iterable[str]) -> list[str]:
     """Those of the changed keys that a pool of this driver keeps for its life (spec/rest.md 9.3), sorted."""
-    return _fixed(changed, (*_POOL_CHANGES[driver], "volume.snapshots.expiry"))
+    return _fixed(changed, (*_POOL_CHANGES[driver], "size", "volume.snapshots.expiry"))
 
 
 def fixed_volume_keys(driver: str, changed: Iterable[str]) -> list[str]:

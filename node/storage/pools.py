@@ -32,6 +32,7 @@ class Pools(Keeper[Pool]):
         pool = self.driver_of(record)
         if record.part(member).state == "created" or pool.is_shared:
             await pool.mount()
+            await pool.grow()
             return record.part(member).config
         return NOUN.keys.member_keys(await pool.create())
 

@@ -4,9 +4,9 @@ from collections.abc import Mapping
 
 import msgspec
 
-from lxdnode.drivers.config import InvalidKey, filled, is_false
+from lxdnode.drivers.config import InvalidKey, filled, is_false, parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import keys, registry
+from lxdnode.drivers.storage import disks, keys, registry
 from lxdnode.node.definitions import rules as definition_rules
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError
 from lxdnode.node.members.rules import is_clustered
@@ -58,20 +58,32 @@ def shown_config(view: View, pool: Pool, me: int, target: int | None) -> dict[st
     return dict(pool.config) if is_clustered(view) else pool.whole(me)
 
 
-def replace(draft: Draft, id: str, description: str, config: Mapping[str, str], me: int) -> None:
-    """Gives a pool another configuration. Invalid for wrong keys, NodeError for those that cannot change."""
+def replace(
+    draft: Draft, id: str, description: str, config: Mapping[str, str], me: int, target: int | None = None
+) -> None:
+    """Gives a pool another configuration, as `shown_config` has it. Invalid for wrong keys, NodeError for those that
+    cannot change."""
     pool = draft.get(POOLS, id)
     if pool is None:
         raise NodeError("The storage pool was deleted meanwhile")
-    old, new = dict(pool.config), dict(config)
-    if is_clustered(draft):
-        for key in NOUN.keys.member_keys(new):
-            raise Invalid(f"node-specific config key {key} can't be changed")
-    else:
-        old = pool.whole(me)
+    old, new = shown_config(draft, pool, me, target), filled(config)
+    member = target if is_clustered(draft) else me
+    own = NOUN.keys.member_keys(new)
+    shared = {key: value for key, value in new.items() if key not in own}
+    if member is None and (given := NOUN.keys.member_keys(config)):
+        raise Invalid(f"node-specific config key {min(given)} can't be changed without --target")
+    if is_clustered(draft) and member is not None and shared != filled(pool.config):
+        raise Invalid("Only node-specific config keys can be changed with a target")
     changed = {key for key in old.keys() | new.keys() if old.get(key, "") != new.get(key, "")}
+    _check_change(pool, old, {key: new.get(key, "") for key in changed})
+    definition_rules.change(NOUN, draft, id, description, shared, any(not key.startswith("user.") for key in changed))
+    if member is not None:
+        definition_rules.set_own(NOUN, draft, id, member, _with_source(own, old))
+
+
+def _check_change(pool: Pool, old: Mapping[str, str], changed: Mapping[str, str]) -> None:
     try:
-        keys.check_pool(pool.driver, {key: new[key] for key in changed if key in new})
+        keys.check_pool(pool.driver, filled(changed))
     except InvalidKey as error:
         raise Invalid(str(error)) from None
     if fixed := keys.fixed_pool_keys(pool.driver, changed):
@@ -79,12 +91,11 @@ def replace(draft: Draft, id: str, description: str, config: Mapping[str, str], 
     if "lvm.thinpool_name" in changed and is_false(old.get("lvm.use_thinpool")):
         words = 'does not use thin pools. The "lvm.thinpool_name" property cannot be set'
         raise NodeError(f'The LVM storage pool "{pool.name}" {words}')
-    own = NOUN.keys.member_keys(filled(new))
-    shared = {key: value for key, value in filled(new).items() if key not in own}
-    acts = any(not key.startswith("user.") for key in changed)
-    definition_rules.change(NOUN, draft, id, description, shared, acts)
-    if not is_clustered(draft):
-        definition_rules.set_own(NOUN, draft, id, me, _with_source(own, old))
+    if "size" in changed:
+        if not old.get("source", "").endswith(f"/{disks.FILES}/{pool.name}.img"):
+            raise Invalid(f'Storage pool "{pool.name}" lies in no file of its own: enlarge what it lies on')
+        if parse_size(changed["size"]) < parse_size(old.get("size", "")):
+            raise Invalid(f'Storage pool "{pool.name}" cannot shrink: give a size above {old["size"]}')
 
 
 def _with_source(own: dict[str, str], old: Mapping[str, str]) -> dict[str, str]:

@@ -193,3 +193,30 @@ def test_a_move_keeps_what_snapshots_share_and_the_limit(cluster: Cluster, image
     cluster[1].lxc("delete", "c1")
     cluster[1].delete(POOL)
     cluster[1].delete(f"/1.0/images/{fingerprint}")
+
+
+@pytest.mark.extension("storage_pool_loop_resize")
+def test_a_pool_grows_on_the_member_that_is_named(cluster: Cluster) -> None:
+    def sizes() -> list[int]:
+        return [one.get("/1.0/storage-pools/small/resources")["space"]["total"] >> 20 for one in cluster.members]
+
+    def refusal(*words: str) -> str:
+        return cluster[1].lxc("storage", "set", "small", *words, check=False).stderr.decode()
+
+    for member in cluster.members:
+        cluster[1].lxc("storage", "create", "small", "btrfs", "size=256MiB", "--target", member.name)
+    cluster[1].lxc("storage", "create", "small", "btrfs")
+    cluster[1].lxc("storage", "set", "small", "size=512MiB", "--target", "m2")
+    assert sizes() == [256, 512, 256]
+    assert "cannot shrink" in refusal("size=300MiB", "--target", "m2")
+    assert "without --target" in refusal("size=1GiB")
+    assert "Only node-specific" in refusal("user.a=1", "--target", "m2")
+    assert cluster[3].get("/1.0/storage-pools/small?target=m2")["config"]["size"] == "512MiB"
+    cluster[1].lxc("storage", "delete", "small")
+
+
+def test_a_pool_whose_file_has_grown_before_a_crash_takes_the_room(pool: Daemon) -> None:
+    (pool.directory / "disks/.fast.img.grows").touch()
+    os.truncate(pool.directory / "disks/fast.img", 2 << 30)
+    pool.lxc("storage", "set", "fast", "size=2GiB")
+    assert pool.get(f"{POOL}/resources")["space"]["total"] == 2 << 30

@@ -273,6 +273,16 @@ async def test_resources_count_what_is_there(pool: Driver) -> None:
     assert 0 <= resources.inodes_used <= resources.inodes_total
 
 
+async def test_a_pool_grows_with_its_file(pool: Driver, tmp_path: Path) -> None:
+    if "size" not in pool.config:
+        pytest.skip("it lies in no file of its own")
+    path = await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
+    before = await pool.resources()
+    await type(pool)(tmp_path / "state", "p1", pool.config | {"size": str(3 * before.total)}).grow()
+    assert (await pool.resources()).total > 2 * before.total
+    assert_same_system(path)
+
+
 async def test_quotas_hold_or_are_refused(pool: Driver) -> None:
     await pool.create_volume(C1)
     if pool.capabilities.quotas:

@@ -55,6 +55,7 @@ ELSEWHERE = {
     "drivers/storage/ceph/driver.py: self._devices.open": "a block device",
     "drivers/storage/dir/driver.py: run": "mount and umount of a pool",
     "drivers/storage/disks.py: os.truncate": _OWN,
+    "drivers/storage/disks.py: run": "the loop device of a pool",
     "drivers/storage/disks.py: trio.run_process": "a block device",
     "drivers/storage/filesystems.py: os.open": "a block device",
     "drivers/storage/filesystems.py: run": "a block device, and the top of a volume",

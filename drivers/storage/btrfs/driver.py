@@ -5,6 +5,7 @@ Owns what volumes gain by being subvolumes; leaves the rest to the driver of pla
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
@@ -117,6 +118,11 @@ class Btrfs(Dir, Sender):
         else:
             await run("mount", "-t", "btrfs", "-o", f"loop,{options}", self._file, self.mount_point)
         close_pool(self.mount_point)
+
+    async def grow(self) -> None:
+        if self.source == self._file:
+            spread = partial(run, "btrfs", "filesystem", "resize", "max", self.mount_point)
+            await disks.grow(self._file, self.config.get("size", ""), spread)
 
     @property
     def is_mounted(self) -> bool:

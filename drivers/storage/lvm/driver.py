@@ -71,6 +71,9 @@ class Lvm(Formatted):
         await self._group.activate(False)
         await self._place.detach()
 
+    async def grow(self) -> None:
+        await self._place.grow(self._thin_pool)
+
     async def resources(self) -> Resources:
         usage = await self._group.usage(self._thin_pool)
         return Resources(usage.used, usage.total)

@@ -50,6 +50,10 @@ def _sectors(size: int) -> str:
     return f"{size // 512}s"
 
 
+def _metadata_for(size: int) -> int:
+    return min(max(size // _METADATA_SHARE, _LEAST_METADATA), _MOST_METADATA)
+
+
 async def _patiently(*words: str | Path) -> None:
     """As `lvm`, for what fails while a device is in use."""
     await patiently(lambda: lvm(*words), _BUSY)
@@ -87,6 +91,10 @@ class Group:
         """Makes the group on a device. The host does not activate it on its own at a boot."""
         words = [word for tag in tags for word in ("--addtag", tag)]
         await self._change("vgcreate", "--yes", "--setautoactivation", "n", *words, self.name, device)
+        await self.spread(device)
+
+    async def spread(self, device: Path) -> None:
+        """Has the group take all of one of its devices, but the end."""
         await self._change("pvresize", "--yes", "--setphysicalvolumesize", _sectors(disks.usable(device)), device)
 
     async def tag(self, tag: str, *, remove: bool = False) -> None:
@@ -182,11 +190,22 @@ class Group:
 
     async def make_thin_pool(self, name: str) -> None:
         """Gives all that is free to a thin pool."""
-        metadata = min(max((await self.usage()).total // _METADATA_SHARE, _LEAST_METADATA), _MOST_METADATA)
+        metadata = _metadata_for((await self.usage()).total)
         await self._change(
             *("lvcreate", "--yes", "--type", "thin-pool", "--extents", "100%FREE"),
             *("--poolmetadatasize", _sectors(metadata), "--name", name, self.name),
         )
+
+    async def grow_thin_pool(self, name: str) -> None:
+        """Gives all that is free to the thin pool, and its share of that to the metadata."""
+        whole, usage = f"{self.name}/{name}", await self.usage()
+        [pool] = await _report("lvs", "lv", "lv_metadata_size", whole)
+        metadata = await self.rounded(_metadata_for(usage.total))
+        if 0 < 2 * (metadata - int(pool["lv_metadata_size"])) <= usage.total - usage.used:  # LVM keeps a spare.
+            await self._change("lvextend", "--poolmetadatasize", _sectors(metadata), whole)
+            usage = await self.usage()
+        if usage.used < usage.total:
+            await self._change("lvextend", "--extents", "+100%FREE", whole)
 
     async def make(self, volume: str, size: int, thin_pool: str = "") -> None:
         """Makes a logical volume, of which a thin pool keeps what is written."""

@@ -2,7 +2,6 @@
 
 Owns whose a group is, by a tag, and that nothing foreign is taken or removed with it."""
 
-import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -76,7 +75,7 @@ class Place:
             undo.add(f"remove {self._file}", self._remove_file)
             disks.make_file(self._file, size)
             await self.attach()
-            await self.group.create(Path(await self._loop()), (_MADE, self._tag))
+            await self.group.create(Path(await disks.loop_of(self._file)), (_MADE, self._tag))
 
     async def _make_on_device(self, device: Path) -> None:
         if not await self._is_mine():  # By a daemon that died before it could say so.
@@ -140,14 +139,21 @@ class Place:
 
     async def attach(self) -> None:
         """Has the file as a block device; nothing for a pool without one."""
-        if self._is_own_file and self._file.exists() and not await self._loop():
+        if self._is_own_file and self._file.exists() and not await disks.loop_of(self._file):
             await run("losetup", "--find", "--nooverlap", self._file)
 
     async def detach(self) -> None:
         """Gives the block device back."""
-        if self._is_own_file and self._file.exists() and (loop := await self._loop()):
+        if self._is_own_file and self._file.exists() and (loop := await disks.loop_of(self._file)):
             await run("losetup", "--detach", loop)
 
-    async def _loop(self) -> str:
-        found = await run("losetup", "--noheadings", "--output", "NAME", "--associated", self._file)
-        return os.fsdecode(found).strip()
+    async def grow(self, thin_pool: str) -> None:
+        """See `Driver.grow`."""
+
+        async def spread() -> None:
+            await self.group.spread(Path(await disks.loop_of(self._file)))
+            if thin_pool:
+                await self.group.grow_thin_pool(thin_pool)
+
+        if self._is_own_file:
+            await disks.grow(self._file, self._config.get("size", ""), spread)

@@ -68,6 +68,9 @@ class Zfs(Mounting, Sender):
         await self._take_down()
         await self._place.release()
 
+    async def grow(self) -> None:
+        await self._place.grow()
+
     async def resources(self) -> Resources:
         used, available = await get(self._place.dataset, "used", "available")
         return Resources(int(used), int(used) + int(available))

@@ -139,6 +139,16 @@ class Place:
         for name in sorted(found, key=lambda name: name in folders):
             await datasets.delete(name)
 
+    async def grow(self) -> None:
+        """See `Driver.grow`."""
+
+        async def spread() -> None:
+            await run("zpool", "online", "-e", self._zpool, self._file)
+            await run("zpool", "sync", self._zpool)
+
+        if self._is_own_file:
+            await disks.grow(self._file, self._config.get("size", ""), spread)
+
     def _remove_file(self) -> None:
         if self._is_own_file:
             self._file.unlink(missing_ok=True)
