@@ -58,7 +58,7 @@ def within(seconds: float, what: str, condition: Callable[[], Any]) -> Any:
         else:
             if last:
                 return last
-        time.sleep(0.02 * PATIENCE)
+        time.sleep(min(0.02 * PATIENCE**2, 1.5))  # In the lab each answer holds up the work that is awaited.
     raise AssertionError(f"not within {seconds:g} s: {what}; last: {last!r}")
 
 

@@ -11,20 +11,31 @@ from typing import Any
 
 import trio
 
+from lxdnode.drivers import jail
 from lxdnode.drivers.storage.zfs import datasets
 from lxdnode.node.cli import main
 
 _READS = re.compile(r"(lvs|vgs|pvs|blkid|zfs list|zfs get) |.* --format json")
-_run_process = trio.run_process
+_run_process, _run_in_jail = trio.run_process, jail.run
 
 
 async def _run(words: list[str], **options: Any) -> subprocess.CompletedProcess[bytes]:
     done = await _run_process(words, **options)
-    if not _READS.match(" ".join(map(str, words))) and _is_last():
+    await _step(" ".join(map(str, words)))
+    return done
+
+
+async def _run_jailed(*words: str, **options: Any) -> None:
+    await _run_in_jail(*words, **options)
+    await _step(" ".join(words))
+
+
+async def _step(tool: str) -> None:
+    if not _READS.match(tool) and _is_last():
+        os.write(2, f"held after {tool}\n".encode())
         datasets._removing.clear()  # The work may have the one lock of its pool, which the next needs.
         with trio.CancelScope(shield=True):
             await trio.Event().wait()
-    return done
 
 
 def _is_last() -> bool:
@@ -41,4 +52,5 @@ def _is_last() -> bool:
 
 if __name__ == "__main__":
     trio.run_process = _run  # type: ignore[assignment]  # It has overloads.
+    jail.run = _run_jailed
     main()
