@@ -221,17 +221,24 @@ class Keeper(ABC, Generic[D]):
     async def tend(self, own: Log) -> None:
         """Finishes, on the leader's member, what a request began whose member has gone; runs until cancelled.
 
-        What is found unfinished twice has no living request: those give up after `CREATE_LIMIT`. Nothing announces
-        that a member will not come back, hence a timer."""
+        What is found twice with nothing left to wait for has no living request. Nothing announces that a member will
+        not come back, hence a timer."""
+        since: dict[tuple[str, int], float] = {}
         before: set[tuple[str, int]] = set()
         while True:
             await own.leading()
             await trio.sleep(_TEND_EVERY)
-            found = self._node.store.view().all(self._noun.table)
-            unfinished = {(id, record.version) for id, record in found if rules.is_unfinished(record)}
-            for id, _version in sorted(unfinished & before):
+            found, now = self._node.store.view().all(self._noun.table), trio.current_time()
+            unfinished = {(id, record.version): record for id, record in found if rules.is_unfinished(record)}
+            since = {key: since.get(key, now) for key in unfinished}
+            due = {key for key, record in unfinished.items() if not self._may_be_awaited(record, now - since[key])}
+            for id, _version in sorted(due & before):
                 await self._finish(id)
-            before = unfinished
+            before = due
+
+    def _may_be_awaited(self, record: D, seconds: float) -> bool:
+        """Whether a request may still wait for a slow member. Its failure would be told as a success otherwise."""
+        return record.phase != "deleting" and seconds < OWN_LIMIT and not rules.is_reported(record, self._reachable())
 
     async def _finish(self, id: str) -> None:
         reachable = self._reachable()
