@@ -41,8 +41,12 @@ def test_an_export_of_one_is_imported_by_the_other(
     assert _mark(other, name) == (b"second", "1000", "5")
     other.lxc("restore", name, "before")
     assert _mark(other, name) == (b"first", "1000", "5")
-    other.lxc("delete", name)
     one.lxc("delete", name)
+    other.lxc("export", name, f"{tmp_path}/back")
+    other.lxc("delete", name)
+    if source == "lxd":  # What was never used has a time in the year 1 there.
+        one.lxc("import", f"{tmp_path}/back")
+        one.lxc("delete", name)
 
 
 def _pass_moments(server: Daemon, name: str, mark: Path) -> None:

@@ -197,4 +197,4 @@ def _copied(devices: Devices) -> Devices:
 
 
 def _time(seconds: float) -> str:
-    return moment(seconds).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    return moment(seconds).isoformat(timespec="microseconds").replace("+00:00", "Z")  # strftime pads no year.
