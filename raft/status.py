@@ -11,7 +11,7 @@ from lxdnode.raft.transaction import Members
 class Status:
     """How this member sees the log. `missing` names the voters that a majority lacks; `needs_level` the level that
     stopped it from applying; `removed`: the others said that it is no member any more; `superseded`: the cluster was
-    recovered without it."""
+    recovered without it. `held`, as leader: up to which index each voter has the log on its disk."""
 
     member: int
     term: int
@@ -26,6 +26,7 @@ class Status:
     needs_level: int | None
     superseded: bool
     disk_full: bool
+    held: dict[int, int]
 
     @classmethod
     def of(cls, driver: Driver) -> Self:
@@ -44,4 +45,5 @@ class Status:
             needs_level=driver.halt.needs_level,
             superseded=driver.halt.superseded,
             disk_full=driver.disk_full,
+            held={voter: core.match(voter) for voter in journal.members.voters},
         )

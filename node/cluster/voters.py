@@ -81,9 +81,11 @@ def _present(own: Log) -> set[int]:
 
 
 def _can_spare(own: Log, voter: int) -> bool:
-    """Whether most of the other voters are there. One that has just failed must come back, or lose its vote, first."""
-    others = set(own.status().members.voters) - {voter}
-    return 2 * len(others & _present(own)) > len(others)
+    """Whether most of the other voters are there. One that has just failed must come back, or lose its vote, first.
+    So must one whose disk lacks the last change of members: a full one is heard all the same."""
+    held, changed = own.status().held, own.state.group_revision(MEMBERS.name, "")
+    others = held.keys() - {voter}
+    return 2 * sum(held[number] >= changed for number in others & _present(own)) > len(others)
 
 
 def _vote(draft: Draft, change: membership.VoteChange) -> None:

@@ -1,5 +1,6 @@
 """A member that is being removed, when a step of that fails."""
 
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -7,14 +8,15 @@ from typing import Any, cast
 import pytest
 import trio
 
-from lxdnode.node.cluster import membership
+from lxdnode.node.cluster import membership, voters
 from lxdnode.node.durable import Notes
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.node import Locks
 from lxdnode.node.store.documents import Draft
 from lxdnode.node.store.store import Store
-from tests.harness.logs import Cluster
+from tests.harness.changes import member_put
+from tests.harness.logs import Cluster, change, within
 
 
 async def test_who_does_not_give_up_its_vote_in_time_stays_a_member(
@@ -37,3 +39,27 @@ async def test_who_does_not_give_up_its_vote_in_time_stays_a_member(
     found = store.view().get(MEMBERS, "3")
     assert found is not None
     assert found.phase == "member"
+
+
+async def test_no_vote_is_taken_while_the_disk_of_a_needed_voter_takes_nothing(
+    tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    """That voter answers heartbeats. In a quiet cluster the removal is the first change that it misses."""
+    cluster = Cluster(tmp_path, nursery)
+    await cluster.found(3)
+    await within(5, lambda: all(len(log.status().connected) == 2 for log in cluster.logs.values()))
+    leader, mended = cluster.leader, threading.Event()
+    assert leader is not None
+    own = leader.identity.member
+    leaving, hanging = cluster.logs.keys() - {own}
+    await cluster.logs[hanging].caught_up()
+    node: Any = SimpleNamespace(store=Store(leader, own), member=own, settings=SimpleNamespace(number=lambda _key: 3))
+    nursery.start_soon(voters.keep, node, cast(Any, None), leader)
+    cluster.logs[hanging]._workers[0].submit(cast(Any, mended.wait), lambda _failure: None)
+    try:
+        await leader.commit(change(leader, member_put(leaving, voter=True, phase="leaving")))
+        await trio.sleep(voters.LOOK)
+        await leader.commit(change(leader))
+    finally:
+        mended.set()
+    await within(5, lambda: leaving not in leader.status().members.voters)
