@@ -113,6 +113,7 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
         off: Collection[str] = (),
     ) -> None:
         self._journal = journal
+        self._found = journal.commit  # the first tick applies so far: nobody may act on an older state
         self._randomness = randomness
         self._apply_entry = apply
         self._off = off
@@ -311,13 +312,13 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
     def _SyncObj__applyLogEntries(self) -> bool:
         if self.is_leader:
             self._count_commit()
-        size = 0
-        for command, index, _ in self._journal.entries(self.applied + 1, min(self.commit, self.applied + 256)):
+        size, end = 0, min(self.commit, max(self.applied + 256, self._found))
+        for command, index, _ in self._journal.entries(self.applied + 1, end):
             size += len(command)
             if not self._apply_entry(index, command):
                 break
             self._SyncObj__raftLastApplied = index
-            if size >= APPLY_BYTES:
+            if size >= APPLY_BYTES and index >= self._found:
                 break  # the rest comes in the next steps: who catches up stays responsive
         return False
 

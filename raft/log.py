@@ -288,8 +288,8 @@ class Log:
     # The loop.
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Take part until cancelled. Started when a cluster of one has applied all, else at once. Ends by raising when
-        the disk fails: nothing may be acknowledged after that."""
+        """Take part until cancelled. Started when a cluster of one has applied all, else what it knew as committed.
+        Ends by raising when the disk fails: nothing may be acknowledged after that."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery

@@ -151,3 +151,29 @@ def test_who_was_removed_accuses_nobody() -> None:
     lone.append(3, last, [(packed, last + 1, term + 1)], term=term + 1, commit_index=last + 1)
     lone.append(2, last + 1, term=term + 2)
     assert lone.driver.core.leader == 2
+
+
+def _knows_of_a_removal(behind: int = 0) -> Lone:
+    """Member 4 was removed, behind so many other entries."""
+    lone = Lone((1, 2, 3), learners=(4,))
+    last = lone.driver.journal.last
+    index = last + behind + 1
+    removal = transaction(lone.driver.state, 2, writes=(member_put(4, voter=False, phase="removed"),))
+    packed = pack([encode(removal)], 1, Members((1, 2, 3)))
+    others = [entry(one, 2) for one in range(last + 1, index)]
+    lone.append(2, last, [*others, (packed, index, 2)], term=2, commit_index=index)
+    lone.wait(0.5)
+    return lone
+
+
+def _first_word(lone: Lone) -> list[tuple[int, ...]]:
+    lone.outbox.clear()
+    lone.driver.link(3, up=True)
+    lone.settle()
+    return [message["members"] for message in lone.sent("gone", to=3)]
+
+
+def test_who_has_just_started_knows_of_a_removal_at_the_end_of_a_long_journal() -> None:
+    lone = _knows_of_a_removal(behind=3000)
+    lone.start()
+    assert _first_word(lone) == [(4,)]

@@ -1,0 +1,26 @@
+"""A server that has worked alone before it founds a cluster: its journal begins with no word of one."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import PREFIX
+from tests.harness.daemons import Cluster
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_member_has_the_key_of_its_cluster_after_a_restart(directory: Path, tmp_path: Path) -> None:
+    two = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "l", "10.92.8")
+    try:
+        two.start()
+        for number in range(20):
+            two[1].post("/1.0/profiles", {"name": f"p{number}", "config": {"user.text": "x" * 20_000}})
+        two.form(storage_pools=[{"name": "default", "driver": "dir"}])
+        shown = two[1].get("/1.0")["environment"]["certificate"]
+        two[2].end()
+        two[2].start().wait_ready()
+        assert (two[2].directory / "cluster.key").exists()
+        assert two[2].get("/1.0")["environment"]["certificate"] == shown
+    finally:
+        two.stop()
