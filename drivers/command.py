@@ -19,6 +19,7 @@ from typing import TypeVar
 
 import trio
 
+from lxdnode.drivers.complaints import Complaints
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.runtime.process import Process, start_time, words
 
@@ -56,12 +57,12 @@ async def run(
     name = name or " ".join(str(word) for word in argv[:4])
     require(argv[0])
     try:
-        with trio.fail_after(timeout if timeout is not None else float("inf")):
+        with trio.fail_after(timeout if timeout is not None else float("inf")), Complaints() as complaints:
             done = await trio.run_process(
                 [str(word) for word in argv],
                 stdin=stdin,
                 **({"capture_stdout": True} if stdout is None else {"stdout": stdout}),
-                capture_stderr=True,
+                stderr=complaints.descriptor,
                 check=False,
                 env=environment if is_service else marked(environment),
                 cwd=cwd,
@@ -69,10 +70,11 @@ async def run(
                 start_new_session=True,
                 deliver_cancel=_kill,
             )
+            said = complaints.heard()
     except trio.TooSlowError:
         raise DriverError(f"{name} took more than {timeout:g} seconds and was ended") from None
     if done.returncode not in allowed:
-        raise DriverError(f"{name} failed: {_reason(done.stderr) or f'status {done.returncode}'}")
+        raise DriverError(f"{name} failed: {_reason(said) or f'status {done.returncode}'}")
     return done.stdout or b""
 
 
@@ -115,13 +117,12 @@ async def running(
     """A tool that must end with an `allowed` status after the block, which moves its input and output; it is killed
     when the block fails. `name`: what errors call the work. DriverError with the tool's words."""
     require(argv[0])
-    words = os.memfd_create("stderr")
-    try:
+    with Complaints() as complaints:
         process = await trio.lowlevel.open_process(
             [str(word) for word in argv],
             stdin=stdin,
             stdout=stdout,
-            stderr=words,
+            stderr=complaints.descriptor,
             env=marked(os.environ if env is None else env),
             pass_fds=pass_fds,
             start_new_session=True,
@@ -129,12 +130,10 @@ async def running(
         try:
             yield process
             if await process.wait() not in allowed:
-                text = _reason(os.pread(words, _WORDS, 0))
+                text = _reason(complaints.heard()[:_WORDS])
                 raise DriverError(f"{name} failed: {text or f'{argv[0]} ended with status {process.returncode}'}")
         finally:
             await _end(process)
-    finally:
-        os.close(words)
 
 
 async def _end(process: trio.Process) -> None:
@@ -153,10 +152,10 @@ async def _kill(process: trio.Process) -> None:
         os.killpg(process.pid, signal.SIGKILL)
 
 
-def _reason(stderr: bytes | None) -> str:
+def _reason(stderr: bytes) -> str:
     """What a tool said, or its end when that is long: the reason comes last. Of a full disk it says much, and no word
     is needed but one."""
-    text = (stderr or b"").decode(errors="replace").strip()
+    text = stderr.decode(errors="replace").strip()
     full = _FULL.search(text)
     return f"{full[0]}: make room there" if full else text[-_WORDS:]
 

@@ -25,6 +25,8 @@ PATH = "/usr/bin"
 """Where a tool finds others."""
 _ENVIRONMENT = {"PATH": PATH, "XZ_DEFAULTS": "--memlimit-decompress=256MiB"}
 """A file of xz or lzma says itself how much memory its reader takes: up to 4 GiB. The highest level takes 65 MiB."""
+_MEMORY = max(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 4, 1 << 30)
+"""Bytes for each process. tar keeps a name in memory however long it is, and rsync all names that it is sent."""
 _RIGHTS = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS_ADMIN")
 """SYS_ADMIN is for attributes `trusted.*` alone, which a Docker in a container keeps: what else it allows is denied."""
 _WALLS = (
@@ -90,8 +92,9 @@ async def running(
 @contextmanager
 def _walls(reads: Trees, writes: Trees) -> Iterator[tuple[list[str], list[int]]]:
     """The words that come before a tool's own, and the descriptors that go with them."""
+    command.require(_WALLS[0])
     descriptors: list[int] = []
-    words = list(_WALLS)
+    words = ["prlimit", f"--data={_MEMORY}", *_WALLS]
     try:
         for option, trees in (("--ro-bind-fd", reads), ("--bind-fd", writes)):
             for name, path in trees.items():

@@ -72,8 +72,8 @@ STATE = "state"
 
 
 def is_directory(path: Path) -> bool:
-    """Whether a path is a directory itself, and no link to one."""
-    return path.is_dir() and not path.is_symlink()
+    """Whether a path is a directory itself, and no link to one. Nobody looks where a link leads."""
+    return not path.is_symlink() and path.is_dir()
 
 
 def root_of(volume: Path) -> Path:

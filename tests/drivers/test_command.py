@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers import command
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import tree
 
@@ -26,3 +27,16 @@ async def test_a_full_disk_is_told_in_one_line(tmp_path: Path, small: Path) -> N
     (source / "large").write_bytes(b"x" * (1 << 20))
     with pytest.raises(DriverError, match=r"^rsync -[^\n]* failed: No space left on device: make room there$"):
         await tree.copy(source, small)
+
+
+async def test_a_tool_that_talks_without_end_fills_no_file() -> None:
+    """rsync repeats whatever the other server tells it."""
+    script = "echo reason >&2; head -c 20M /dev/zero >&2; stat -Lc %s /dev/stderr; exit 1"
+    with pytest.raises(DriverError, match="^talking failed: reason"):
+        async with command.running("sh", "-c", script, name="talking", stdout=subprocess.PIPE) as tool:
+            assert tool.stdout is not None and int(await tool.stdout.receive_some()) < 1 << 20
+
+
+async def test_the_last_of_many_words_are_told() -> None:
+    with pytest.raises(DriverError, match="\n99999\n100000$"):
+        await command.run("sh", "-c", "seq 100000 >&2; exit 1")

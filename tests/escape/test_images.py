@@ -1,5 +1,6 @@
 """Whoever gives an image chooses every file, link and device node in it."""
 
+import gzip
 import io
 import os
 import tarfile
@@ -166,3 +167,34 @@ def test_templates_keep_no_other_container_from_starting(server: Daemon, tmp_pat
     with pytest.raises(ApiError, match="2000 templates of the container are due"):
         server.put("/1.0/containers/busy/state", {"action": "start"})
     server.lxc("delete", "busy")
+
+
+def test_a_name_as_long_as_the_memory_of_the_host_is_not_read(server: Daemon) -> None:
+    """tar keeps a name in memory. Gigabytes of one letter are next to nothing when they are compressed."""
+    name = tarfile.TarInfo("././@LongLink")
+    name.type, name.size = tarfile.GNUTYPE_LONGNAME, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * 3 // 4
+    image = name.tobuf(tarfile.GNU_FORMAT) + b"x" * 20480
+    with pytest.raises(ApiError, match="memory exhausted"):
+        server.ask("POST", "/1.0/images", image, {"Content-Type": "application/octet-stream"})
+
+
+def test_what_tar_says_about_an_image_takes_no_memory(server: Daemon, tmp_path: Path) -> None:
+    """It repeats each keyword that it does not know."""
+    entry, _ = member("rootfs", kind=tarfile.DIRTYPE)
+    entry.pax_headers = {"x" * (1 << 20): "y"}
+    first = tarball([member("metadata.yaml", content=METADATA)])[:1024]
+    image = gzip.compress(first) + gzip.compress(entry.tobuf()) * 150 + gzip.compress(bytes(10240))
+    assert server.process is not None
+    process = Path(f"/proc/{server.process.pid}")
+    (process / "clear_refs").write_text("5")
+    before = peak(process)
+    launch(server, tmp_path, "talkative", image)
+    assert peak(process) - before < 100 << 10
+    server.lxc("delete", "talkative")
+
+
+def test_the_host_does_not_look_where_a_root_that_is_a_link_leads(server: Daemon, tmp_path: Path) -> None:
+    """All of the daemon would wait for a file system there that does not answer. This one answers with an error."""
+    image = tarball([member("metadata.yaml", content=METADATA), member("rootfs", link="/" + "x" * 300)])
+    with pytest.raises(ApiError, match="Image is missing a rootfs"):
+        launch(server, tmp_path, "astray", image)
