@@ -18,7 +18,7 @@ from lxdnode.node.images.files import Incoming
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.lxd import LxdServer
 from lxdnode.node.images.records import IMAGES, Image, Remote
-from lxdnode.node.images.servers import Found, Server
+from lxdnode.node.images.servers import Found, Server, is_fingerprint
 from lxdnode.node.images.simplestreams import Listings, SimplestreamsServer
 from lxdnode.node.node import Node
 from lxdnode.node.wire.proxies import Proxies
@@ -62,6 +62,8 @@ class Downloads:
         being downloaded here from the same server is waited for: another one may take as long as it likes."""
         server = self._server(source, secret)
         found = await server.find(source.alias)
+        if is_fingerprint(source.alias):  # The server could have it as an alias of another image.
+            _require_same(found.fingerprint, source.alias)
         async with self._node.locks.hold(f"download:{source.server}:{found.fingerprint}", "download"):
             is_new = self._known(found) is None and await self._bring(server, source, found, author, report, kept)
         if not (is_new or kept.cached):
@@ -115,8 +117,7 @@ class Downloads:
 
         await server.send(found, write)
         files = await incoming.finish()
-        if incoming.fingerprint != found.fingerprint:
-            raise NodeError(f"Image fingerprint doesn't match. Got {incoming.fingerprint} expected {found.fingerprint}")
+        _require_same(incoming.fingerprint, found.fingerprint)
         image = await describe(files)
         told = found.image or image
         # Who asks another server for the same image gets this one: the files say for which machines it is.
@@ -134,6 +135,11 @@ class Downloads:
                     return fingerprint
         kept = Kept(auto_update=settings.flag("images.auto_update_cached"), cached=True)
         return await self.get(source, author, report, kept, secret=secret)
+
+
+def _require_same(got: str, expected: str) -> None:
+    if got != expected:
+        raise NodeError(f"Image fingerprint doesn't match. Got {got} expected {expected}")
 
 
 def _is_same(known: Remote | None, source: Remote) -> bool:

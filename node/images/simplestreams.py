@@ -158,7 +158,8 @@ def _image(product: _Product, version: _Version, serial: str, created_at: float,
         "architecture": product.arch,
         "label": version.label,
         "serial": serial,
-        "description": f"{product.os} {product.release_title} {product.arch}{label} ({serial})",
+        # Cut short, since each version has a copy of its own.
+        "description": f"{product.os:.100} {product.release_title:.100} {product.arch}{label} ({serial})",
     }
     [metadata] = [item for item in version.items.values() if item.ftype == "lxd.tar.xz"]
     return Image(

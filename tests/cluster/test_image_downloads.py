@@ -237,3 +237,10 @@ def test_a_daemon_that_falls_in_a_download_leaves_nothing(site: web.Web, member:
     member.start().wait_ready()
     assert member.get(IMAGES) == [] and list((member.directory / "images").iterdir()) == []
     member.post(IMAGES, {"source": streams.source(alias="bb")})
+
+
+def test_who_asks_by_a_whole_fingerprint_gets_no_other_image(site: web.Web, member: Daemon) -> None:
+    evil, lists, wanted = Streams(site, "/swap"), "/swap/streams/v1/images.json", "a" * 64
+    site.files[lists] = site.files[lists].replace(b"bb/3.8", wanted.encode())
+    with pytest.raises(ApiError, match=f"Got {evil.fingerprint} expected {wanted}"):
+        member.post(IMAGES, {"source": evil.source(fingerprint=wanted)})

@@ -91,3 +91,9 @@ def test_ubuntus_names_lose_their_prefix() -> None:
     ubuntu = read(product(aliases="ubuntu/18.04,18.04", versions=versions), server="https://cloud-images.ubuntu.com/x")
     assert "ubuntu/18.04" not in ubuntu.aliases and ubuntu.find("18.04").fingerprint == A
     assert "ubuntu/18.04" in read(product(aliases="ubuntu/18.04", versions=versions)).aliases
+
+
+def test_a_long_name_of_a_product_takes_no_memory_for_each_version() -> None:
+    versions = {f"20180101_{number}": version(combined_sha256=f"{number:064}") for number in range(50)}
+    found = read(product(os="x" * 2**20, release_title="y" * 2**20, versions=versions))
+    assert 0 < sum(len(one.image.properties["description"]) for one in found.images.values() if one.image) < 2**20
