@@ -22,6 +22,8 @@ INDEX, DESCRIPTION = "backup/index.yaml", "backup/container/backup.yaml"
 HEADER = "backup/optimized_header.yaml"
 CONTAINER, SNAPSHOTS = "backup/container", "backup/snapshots"
 _ATTRIBUTES = ("--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
+_LITERALLY = ("--no-wildcards", "--no-unquote")
+"""Has tar take the names that follow as they are. That of a snapshot may have a star or a backslash."""
 _DECOMPRESSORS = {"--xz": "xz", "--lzma": "xz", "--gzip": "gzip", "--bzip2": "bzip2", "--zstd": "zstd"}
 _TEXT_LIMIT = 4 << 20
 """Bytes of a text in the tarball: it is read into memory, and whoever made the tarball chose its size."""
@@ -56,8 +58,8 @@ async def pack_streams(
     `pack`."""
     _lay_out(stage, texts)
     with writing(target) as descriptor:
-        argv = ("tar", *compressors.for_tar(compressor), "--format=posix", "-cf", "-", "-C", "/stage", *texts, *streams)
-        await jail.run(*argv, reads={"/stage": stage}, stdout=descriptor)
+        argv = ("tar", *compressors.for_tar(compressor), "--format=posix", *_LITERALLY, "-cf", "-", "-C", "/stage")
+        await jail.run(*argv, *texts, *streams, reads={"/stage": stage}, stdout=descriptor)
         await trio.to_thread.run_sync(os.fdatasync, descriptor)
 
 
@@ -82,7 +84,7 @@ def _packing(volumes: list[str], texts: list[str], compressor: str) -> list[str]
     """tar's words; volumes are named as they lie in the jail, texts as they lie in the tarball."""
     return [
         *("tar", *compressors.for_tar(compressor), "--format=posix", "--sort=name", "--sparse", *_ATTRIBUTES),
-        *("--transform=s,^\\(container\\|snapshots\\)\\(/\\|$\\),backup/\\1\\2,S", "--anchored", "--no-wildcards"),
+        *("--transform=s,^\\(container\\|snapshots\\)\\(/\\|$\\),backup/\\1\\2,S", "--anchored", *_LITERALLY),
         *(f"--exclude={volume}/backup.yaml" for volume in volumes),
         *("-cf", "-", "-C", "/texts", *texts),
         *("-C", "/", *volumes),
@@ -123,7 +125,7 @@ async def inflate(archive: Path, target: Path) -> Path:
 
 async def blocks(plain: Path, member: str) -> AsyncGenerator[bytes, None]:
     """A file of a plain tarball. DriverError, perhaps after many blocks."""
-    argv = ("tar", "--no-wildcards", "--occurrence=1", "-xOf", "/archive", member)
+    argv = ("tar", *_LITERALLY, "--occurrence=1", "-xOf", "/archive", member)
     async with jail.running(*argv, name=f"reading {member}", reads={"/archive": plain}, stdout=subprocess.PIPE) as tool:
         async for block in stream.blocks(tool):
             yield bytes(block)
@@ -132,6 +134,6 @@ async def blocks(plain: Path, member: str) -> AsyncGenerator[bytes, None]:
 async def unpack(plain: Path, member: str, volume: Path) -> None:
     """Unpacks the directory `member` of a plain tarball into a volume (a directory that exists). DriverError."""
     depth = member.count("/") + 1
-    words = ("-p", *_ATTRIBUTES, f"--strip-components={depth}", "--no-wildcards", "-C", "/volume")
+    words = ("-p", *_ATTRIBUTES, f"--strip-components={depth}", *_LITERALLY, "-C", "/volume")
     await jail.run("tar", *words, "-xf", "/archive", member, reads={"/archive": plain}, writes={"/volume": volume})
     (volume / "backup.yaml").unlink(missing_ok=True)

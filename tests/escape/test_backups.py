@@ -211,3 +211,17 @@ def test_a_snapshot_without_a_name_does_not_hold_the_others(server: Daemon, file
     with pytest.raises(ApiError, match="Snapshot name must not be empty"):
         server.ask("POST", URL, forged(files, "nameless", {}, {"name": ""}, {"name": "s1"}), HEADERS)
     assert server.request("GET", f"{URL}/nameless")[0] == 404
+
+
+def test_a_backslash_in_the_name_of_a_snapshot_leads_nowhere(server: Daemon, fingerprint: str) -> None:
+    """Another server chooses such names. tar took this one for `../container`, and others for `../usr/lib`."""
+    name = r"..\057container"
+    server.post(URL, {"name": "slanted", "source": {"type": "image", "fingerprint": fingerprint}})
+    server.post(f"{URL}/slanted/snapshots", {"name": name})
+    server.post(f"{URL}/slanted/backups", {"name": "b", "compression_algorithm": "none"})
+    content = server.request("GET", f"{URL}/slanted/backups/b/export")[2]
+    server.lxc("delete", "slanted")
+    with tarfile.open(fileobj=io.BytesIO(content)) as made:
+        assert f"backup/snapshots/{name}/rootfs" in made.getnames()
+    server.ask("POST", URL, content, HEADERS)
+    server.lxc("delete", "slanted")

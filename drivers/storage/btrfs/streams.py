@@ -17,7 +17,7 @@ from lxdnode.drivers.storage.base import is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
 
 _RECEIVE = 'ulimit -v "$0" && exec btrfs receive --quiet "/place/$1"'
-_UNPACK = 'ulimit -v "$2" && tar -xOf /archive "$0" | btrfs receive --quiet "/place/$1"'
+_UNPACK = 'ulimit -v "$2" && tar --no-unquote -xOf /archive "$0" | btrfs receive --quiet "/place/$1"'
 _JOIN = 'mkdir -p "/volume/$0" && exec cp -dR --preserve=all --reflink=auto /inner/. "/volume/$0/"'
 _MEMORY = 512 << 10
 """KiB for each tool: a command of a stream says itself how much of it is read at once, up to 4 GiB."""
