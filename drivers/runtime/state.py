@@ -35,8 +35,15 @@ def read(running: Running, layout: Layout) -> Usage:
         swap=memory[2],
         swap_peak=memory[3],
         processes=_processes(groups, layout),
-        interfaces=interfaces_of(running.init.pid),
+        interfaces=_interfaces(running.init.pid),
     )
+
+
+def _interfaces(init: int) -> list[Interface]:
+    try:
+        return interfaces_of(init)
+    except (FileNotFoundError, ProcessLookupError):  # Init is ending, or its first thread has ended.
+        return []
 
 
 def _number(groups: Groups, controller: str, file: str) -> int | None:

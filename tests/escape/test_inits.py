@@ -49,6 +49,12 @@ def test_no_command_runs_among_the_files_of_the_host(guest: Guest, init: int, ou
     assert done.stdout == b"" and b"init" in done.stderr
 
 
+def test_an_init_without_its_first_thread_has_a_state(guest: Guest, init: int) -> None:
+    lose_namespaces(init, signal.SIGUSR1)
+    assert f"PID: {init}" in guest.server.lxc("info", guest.name).stdout.decode()
+    assert guest.server.get(f"{guest.url}/state")["memory"]["usage"] > 0
+
+
 def test_a_container_does_not_hide_from_the_next_daemon(guest: Guest, init: int) -> None:
     """It ran on as one that is stopped. With an interface of the host the daemon looks for its network as well."""
     subprocess.run([*host_of(guest.server).enter, "ip", "link", "add", "lent", "type", "veth"], check=True)
