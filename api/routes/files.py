@@ -18,7 +18,7 @@ from lxdnode.api.route import route
 from lxdnode.api.routes.containers import find_here
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.runtime.files import Attributes, Root, Status
-from lxdnode.drivers.runtime.reach import close, reach, threads
+from lxdnode.drivers.runtime.reach import close, open_files, threads
 from lxdnode.node.containers.files import check_kept, open_root
 from lxdnode.node.containers.records import Expanded
 from lxdnode.node.errors import Invalid, NodeError, NotFound
@@ -36,7 +36,7 @@ async def read_file(call: Call) -> Response:
     here = await find_here(call)
     path = _path(call)
     try:
-        status, content = await _in_root(call, here, lambda root: _read(root, path))
+        status, content = await _in_root(call, here, lambda root: _read(root, path), _left_open)
     except (FileNotFoundError, NotADirectoryError):
         raise NotFound(f"File '{path}' not found") from None
     headers = _headers(status)
@@ -73,6 +73,10 @@ def _read(root: Root, path: str) -> tuple[Status, list[str] | str | bytes | int]
         return status, descriptor
     with open(descriptor, "rb") as file:
         return status, file.read(status.size or _UNSIZED) or b""
+
+
+def _left_open(read: tuple[Status, object]) -> list[int]:
+    return [read[1]] if isinstance(read[1], int) else []
 
 
 async def _stream(container: str, descriptor: int, first: int, size: int) -> AsyncIterator[bytes]:
@@ -132,7 +136,7 @@ async def _write(call: Call, here: Expanded, path: str, attributes: Attributes, 
             raise
         return descriptor
 
-    descriptor = await _in_root(call, here, begin)
+    descriptor = await _in_root(call, here, begin, lambda opened: [opened])
     try:
         async for piece in pieces:
             await trio.to_thread.run_sync(_write_all, descriptor, piece, limiter=threads(here.id))
@@ -170,15 +174,17 @@ async def delete_file(call: Call) -> Response:
     return empty()
 
 
-async def _in_root(call: Call, here: Expanded, work: Callable[[Root], T]) -> T:
-    """Does `work` with the container's files in a thread. NodeError with the host's words."""
+async def _in_root(
+    call: Call, here: Expanded, work: Callable[[Root], T], descriptors: Callable[[T], list[int]] = lambda _: []
+) -> T:
+    """Does `work` with the container's files in a thread; see `open_files`. NodeError with the host's words."""
 
     def do() -> T:
         with open_root(call.node, call.parts.containers.runner, here.id) as root:
             return work(root)
 
     try:
-        return await reach(here.id, do)
+        return await open_files(here.id, do, descriptors)
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
         raise
     except OSError as error:

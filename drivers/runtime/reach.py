@@ -38,22 +38,22 @@ async def reach(container: Hashable, work: Callable[..., T], *arguments: object)
     raise DriverError(f"The container has not answered in {_PATIENCE:g} seconds")
 
 
-async def open_files(container: Hashable, work: Callable[[], Sequence[int]]) -> Sequence[int]:
-    """As `reach`, for `work` that returns new descriptors. They are closed when nobody waits for them any more."""
-    opened: Future[Sequence[int]] = Future()
+async def open_files(container: Hashable, work: Callable[[], T], descriptors: Callable[[T], Sequence[int]]) -> T:
+    """As `reach`, for `work` whose result has new `descriptors`. They are closed when nobody waits any more."""
+    opened: Future[T] = Future()
 
     def hand_over() -> None:
-        descriptors = work()
+        result = work()
         try:
-            opened.set_result(descriptors)
+            opened.set_result(result)
         except InvalidStateError:  # It was cancelled.
-            _close_all(descriptors)
+            _close_all(descriptors(result))
 
     try:
         await reach(container, hand_over)
     except BaseException:
         if not opened.cancel():
-            await close(container, *opened.result())
+            await close(container, *descriptors(opened.result()))
         raise
     return opened.result()
 

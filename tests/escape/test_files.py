@@ -2,10 +2,12 @@
 
 import ctypes
 import os
+import select
 import stat
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -17,6 +19,7 @@ FOLDER, DEVICE = Path("/sys/kernel"), Path("/dev/full")
 """What all containers share with the host, and whose owner nobody needs."""
 _LINKS = 40
 _IN_OPEN = 0x20
+_FAN_CLASS_CONTENT, _FAN_MARK_ADD, _FAN_CLOSE, _FAN_OPEN_PERM = 0x4, 0x1, 0x18, 0x10000
 _SWAP = """\
 import ctypes, os, sys, time
 libc = ctypes.CDLL(None)
@@ -157,3 +160,40 @@ def test_a_file_without_room_does_not_stay_open(guest: Guest) -> None:
     with pytest.raises(ApiError, match="No space left"):
         guest.server.ask("POST", f"{guest.url}/files?path=/mnt/file", bytes(100_000), {})
     assert guest.run("umount /mnt") == (0, "")
+
+
+_IMPATIENT = """\
+import runpy, sys
+from lxdnode.drivers.runtime import reach
+reach._PATIENCE = 1.0
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+@contextmanager
+def watched(file: Path, event: int) -> Iterator[int]:
+    """A descriptor of fanotify. Who needs its permission waits until the block has ended."""
+    libc = ctypes.CDLL(None)
+    with open(libc.fanotify_init(_FAN_CLASS_CONTENT, os.O_RDONLY), "rb") as watch:
+        if libc.fanotify_mark(watch.fileno(), _FAN_MARK_ADD, ctypes.c_uint64(event), -1, bytes(file)):
+            pytest.skip("this kernel lets nobody hold up the opening of a file")
+        yield watch.fileno()
+
+
+def test_a_file_that_opens_too_late_does_not_stay_open(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
+    server, file = guest.server, guest.rootfs / "slow"
+    file.write_bytes(bytes(2 << 20))
+    server.end()
+    monkeypatch.setattr(server, "program", [sys.executable, "-c", _IMPATIENT, *server.program])
+    server.start().wait_ready()
+    try:
+        for method in ("GET", "POST"):
+            with watched(file, _FAN_CLOSE) as closed:
+                with watched(file, _FAN_OPEN_PERM):
+                    assert b"has not answered" in server.request(method, f"{guest.url}/files?path=/slow", b"", {})[2]
+                assert select.select([closed], [], [], 10)[0]
+    finally:
+        monkeypatch.undo()
+        server.end()
+        server.start().wait_ready()

@@ -75,7 +75,7 @@ async def test_a_terminal_is_closed_whose_client_left_while_it_was_opened() -> N
         return ends
 
     async with trio.open_nursery() as client:
-        client.start_soon(reach.open_files, "c1", open_slowly)
+        client.start_soon(lambda: reach.open_files("c1", open_slowly, list))
         await until(lambda: bool(ends))
         client.cancel_scope.cancel()
     answer.set()

@@ -113,7 +113,7 @@ class Execution:
 
     async def _run_in_terminal(self, sockets: Sockets) -> int:
         (socket,) = await sockets.join("0")
-        master, slave = await open_files(self._threads, self._open_terminal)
+        master, slave = await open_files(self._threads, self._open_terminal, list)
         async with End(self._threads, master) as terminal:
             with await self._attach((slave, slave, slave)) as command:
                 async with trio.open_nursery() as helpers:
