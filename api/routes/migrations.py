@@ -110,7 +110,7 @@ async def _send_to(call: Call, description: str, resources: Resources, work: Wor
         finally:
             connected.set()
 
-    made = _begin(call, description, resources, dial)
+    made = _begin(call, description, resources, dial, cancel=True)
     await connected.wait()
     if failures:
         raise failures[0]
@@ -181,8 +181,8 @@ def receive_volume(call: Call, source: Origin, target: volume_copies.Target) -> 
     """202 with the operation that makes a custom volume of what another server sends."""
     receive = call.parts.storage.migrations.receive
 
-    async def work(_operation: Operation, sockets: Named, report: Report) -> None:
-        await receive(target, sockets, report)
+    async def work(operation: Operation, sockets: Named, report: Report) -> None:
+        await receive(target, sockets, report, operation.interruptible)
 
     description = "Creating storage volume" if source.mode == "push" else "Copying storage volume"
     return _receive(call, description, None, work, source)

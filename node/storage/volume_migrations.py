@@ -4,15 +4,15 @@ Owns what is believed of the other side. Each snapshot is received over the one 
 travels, and they share their data where the pool can."""
 
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, AsyncExitStack
 from dataclasses import replace
 from functools import partial
 
 import msgspec
 import structlog
 
-from lxdnode.drivers.config import InvalidKey
+from lxdnode.drivers.config import InvalidKey, parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import keys, tree
 from lxdnode.drivers.storage.base import Driver
@@ -30,6 +30,10 @@ from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 logger = structlog.get_logger(__name__)
 _APART = 1e-4
 """Seconds between snapshots that come with the same date, or with none: their dates keep their order."""
+_ROOM = 2
+"""How many times its size a volume on btrfs may take while it comes: rsync writes a file beside the one of before."""
+Interruptible = Callable[[], AbstractContextManager[None]]
+"""Lets a client cancel a block. The other side may take as long as it likes, and the volume is held meanwhile."""
 
 
 class VolumeMigrations:
@@ -52,17 +56,17 @@ class VolumeMigrations:
             header = Header(snapshots=tuple(map(_message, snapshots.values())), features=EXACT)
             await send(sockets, header, items, report)
 
-    async def receive(self, target: Target, sockets: Named, report: Report) -> None:
+    async def receive(self, target: Target, sockets: Named, report: Report, interruptible: Interruptible) -> None:
         """Makes or refreshes a volume by what comes over `sockets`. Nothing has changed when that breaks off."""
         sink = Sink(sockets, report)
         try:
-            await self._receive(target, sink)
+            await self._receive(target, sink, interruptible)
         except (DriverError, NodeError) as error:
             await break_off(sockets, str(error))
             raise NodeError(f"Error transferring storage volume: {error}") from error
         await sink.end()
 
-    async def _receive(self, target: Target, sink: Sink) -> None:
+    async def _receive(self, target: Target, sink: Sink, interruptible: Interruptible) -> None:
         header = await sink.hear()
         driver = self._node.store.view().named(POOLS, target.pool)[1].driver
         target, snapshots = _known(target, driver), _records(header.snapshots, driver)
@@ -72,16 +76,18 @@ class VolumeMigrations:
                 "The other server cannot say which files were deleted: copy the volume alone, to a new name"
             )
         if old is None:
-            await self._copies.make(target, Content(snapshots, partial(_fill, sink, target.volume.name, None)))
+            fill = partial(_fill, sink, interruptible, target.volume.name, None)
+            await self._copies.make(target, Content(snapshots, fill))
             return
         async with self._snapshots.held(old, "refresh") as (_driver, volume):
-            fill = partial(_fill, sink, volume.name, on_host(volume))
+            fill = partial(_fill, sink, interruptible, volume.name, on_host(volume))
             has_dates = all(one.created_at for one in header.snapshots)  # LXD 5.0 tells none.
             await self._copies.refresh(old, target, Content(snapshots, fill, has_dates))
 
 
 async def _fill(
     sink: Sink,
+    interruptible: Interruptible,
     name: str,
     old: HostVolume | None,
     driver: Driver,
@@ -93,13 +99,16 @@ async def _fill(
     async def take(label: str) -> None:
         async with driver.mounted(volume) as path:
             await tree.drop_links(path)
-            await sink.fill(path, label)
+            with interruptible():
+                await sink.fill(path, label)
             await tree.sync(path)
 
     await sink.answer(only=snapshots if old else None)  # First: the source does not wait for a large copy.
     async with Undo() as undo:
         await (driver.copy_volume(old, volume) if old else driver.create_volume(volume))
         undo.add(f"delete {volume}", driver.delete_volume, volume)
+        if driver.capabilities.subvolumes:
+            await driver.set_quota(volume, _ROOM * parse_size(volume.config.get("size", "")))
         for own, snapshot in snapshots.items():
             await take(f"{name}/{own}")
             await driver.copy_volume(volume, snapshot)

@@ -4,7 +4,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -28,6 +28,21 @@ def pair(directory: Path, image: bytes) -> Iterator[tuple[Daemon, Daemon]]:
     """Two servers without CRIU."""
     with paired(directory, image, without_criu()) as made:
         yield made
+
+
+async def stall(sink: Daemon, made: dict[str, Any], meanwhile: Callable[[], object]) -> None:
+    """Is the source for an operation, and sends no files."""
+    async with AsyncExitStack() as streams, trio.open_nursery() as nursery:
+        sockets = {}
+        for name, secret in made["metadata"].items():
+            stream: Any = await streams.enter_async_context(await trio.open_unix_socket(str(sink.socket)))
+            path = f"/1.0/operations/{made['id']}/websocket?secret={secret}"
+            sockets[name] = await wrap_client_stream(nursery, stream, "lxd", path)
+        await sockets["control"].send_message(encode_header(Header(features=frozenset({"delete"}))))
+        await sockets["control"].get_message()
+        await sockets["fs"].get_message()  # Now it waits for files.
+        await trio.to_thread.run_sync(meanwhile)
+        nursery.cancel_scope.cancel()
 
 
 def mark(server: Daemon, name: str, text: str) -> None:
@@ -237,20 +252,7 @@ def test_a_container_whose_source_says_no_more_can_be_deleted(pair: tuple[Daemon
     _one, other = pair
     wanted = {"name": "stalls", "architecture": "x86_64", "source": {"type": "migration", "mode": "push"}}
     made = json.loads(other.request("POST", "/1.0/containers", wanted)[2])["metadata"]
-
-    async def stall() -> None:
-        async with AsyncExitStack() as streams, trio.open_nursery() as nursery:
-            sockets = {}
-            for name, secret in made["metadata"].items():
-                stream: Any = await streams.enter_async_context(await trio.open_unix_socket(str(other.socket)))
-                path = f"/1.0/operations/{made['id']}/websocket?secret={secret}"
-                sockets[name] = await wrap_client_stream(nursery, stream, "lxd", path)
-            await sockets["control"].send_message(encode_header(Header()))
-            await sockets["control"].get_message()  # Now it waits for files.
-            await trio.to_thread.run_sync(other.delete, "/1.0/containers/stalls")
-            nursery.cancel_scope.cancel()
-
-    trio.run(stall)
+    trio.run(stall, other, made, lambda: other.delete("/1.0/containers/stalls"))
     assert other.get("/1.0/containers") == []
     assert not (other.directory / "storage-pools/default/containers/stalls").exists()
 
@@ -298,3 +300,41 @@ def test_a_volume_that_did_not_come_is_not_there(pair: tuple[Daemon, Daemon]) ->
     assert "/1.0/storage-pools/default/volumes/custom/half" not in other.get(
         "/1.0/storage-pools/default/volumes/custom"
     )
+
+
+@pytest.mark.parametrize("refresh", [False, True])
+def test_a_volume_whose_files_do_not_come_can_be_given_up(pair: tuple[Daemon, Daemon], refresh: bool) -> None:
+    """The other server held it for as long as it liked: no snapshot of it was made, and nobody could delete it."""
+    server, url = pair[1], "/1.0/storage-pools/default/volumes/custom"
+    if refresh:
+        server.post(url, {"name": "stalls"})
+    wanted = {"name": "stalls", "source": {"type": "migration", "mode": "push", "refresh": refresh}}
+    made = json.loads(server.request("POST", url, wanted)[2])["metadata"]
+
+    def give_up() -> None:
+        server.lxc("operation", "delete", made["id"])
+        assert server.get(f"/1.0/operations/{made['id']}/wait")["status"] == "Cancelled"
+
+    trio.run(stall, server, made, give_up)
+    if refresh:
+        server.delete(f"{url}/stalls")
+    assert f"{url}/stalls" not in server.get(url)
+    assert not (server.directory / "storage-pools/default/custom/stalls").exists()
+
+
+def test_a_push_that_the_other_server_holds_up_can_be_given_up(pair: tuple[Daemon, Daemon]) -> None:
+    """The other end never answers, since its two secrets are exchanged."""
+    (one, other), url = pair, "/1.0/storage-pools/default/volumes/custom"
+    one.post(url, {"name": "held"})
+    wanted = {"name": "held", "migration": True}
+    waiting = json.loads(
+        other.request("POST", url, {"name": "held", "source": {"type": "migration", "mode": "push"}})[2]
+    )
+    secrets = waiting["metadata"]["metadata"]
+    target = {
+        "operation": f"https://{other.address}{waiting['operation']}",
+        "secrets": {"control": secrets["fs"], "fs": secrets["control"]},
+        "certificate": (other.directory / "server.crt").read_text(),
+    }
+    one.delete(json.loads(one.request("POST", f"{url}/held", wanted | {"target": target})[2])["operation"])
+    one.delete(f"{url}/held")

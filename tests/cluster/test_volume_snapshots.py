@@ -305,3 +305,25 @@ def test_no_member_is_asked_for_a_snapshot_that_is_not_there(pool: Pool) -> None
     status = pool.api.request("PUT", f"{pool.url}/v", {"restore": "none"})[0]
     pool.cluster[2].start().wait_ready()
     assert status == 404
+
+
+@pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
+def test_a_volume_is_limited_while_it_comes(pool: Pool) -> None:
+    (pool.path() / "large").write_bytes(os.urandom(LARGE) * 8)
+    pool.do("set", "v", "size", "12MiB")
+    with pytest.raises(AssertionError, match="Error transferring storage volume"):
+        pool.copy("v", "fast/w", "--volume-only", member=3)
+    within(10, "nothing is left", lambda: not pool.path("w", 3).exists())
+    pool.do("set", "v", "size", "80MiB")
+    pool.copy("v", "fast/x", "--volume-only", member=3)
+
+
+@pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
+def test_a_refresh_replaces_a_file_that_takes_most_of_a_volume(pool: Pool) -> None:
+    pool.do("set", "v", "size", "12MiB")
+    (pool.path() / "large").write_bytes(os.urandom(LARGE))
+    pool.copy("v", "fast/w", "--volume-only", member=3)
+    pool.do("unset", "v", "size")
+    (pool.path() / "large").write_bytes(new := os.urandom(LARGE))
+    pool.copy("v", "fast/w", "--volume-only", "--refresh", member=3)
+    assert (pool.path("w", 3) / "large").read_bytes() == new
