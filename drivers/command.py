@@ -4,21 +4,22 @@ Owns what a failed tool means (DriverError with the tool's own words) and how on
 which was killed: it goes on writing into what the next one finishes or takes back. Refuses shells and joined command
 lines. A tool that works on files of a container or an image runs in `jail.py`."""
 
-import fcntl
 import math
 import os
 import re
 import select
 import shutil
 import signal
+import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import TypeVar
 
 import trio
 
+from lxdnode.drivers.complaints import Complaints
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.runtime.process import Process, start_time, words
 
@@ -27,8 +28,6 @@ _PATIENCE = 10.0
 """Seconds that something may be in use still."""
 _WORDS = 2000
 """Most characters of a tool's own words in an error: some print a page of usage."""
-_MOST_SAID, _LOOKED_AT = 64 << 20, 64 << 10
-"""Bytes of complaints that are taken from a tool in `running`, and of each end of them that are read."""
 _FULL = re.compile("No space left on device|Disk quota exceeded")
 _MARK = "LXD_NODE_WAITS"
 """In the environment of a tool: pid and start time of the daemon that waits for it."""
@@ -118,42 +117,25 @@ async def running(
     Without `stdin` it reads nothing, and without `stdout` its output counts among its words. Rejected: /dev/null,
     whose mode a tool in a jail could change."""
     require(argv[0])
-    with _memory(0) as nothing, _memory(_MOST_SAID) as words:
+    with Complaints() as complaints:
         process = await trio.lowlevel.open_process(
             [str(word) for word in argv],
-            stdin=nothing if stdin is None else stdin,
-            stdout=words if stdout is None else stdout,
-            stderr=words,
+            stdin=subprocess.PIPE if stdin is None else stdin,
+            stdout=complaints.descriptor if stdout is None else stdout,
+            stderr=complaints.descriptor,
             env=marked(os.environ if env is None else env),
             pass_fds=pass_fds,
             start_new_session=True,
         )
         try:
+            if stdin is None and process.stdin is not None:
+                await process.stdin.aclose()
             yield process
             if await process.wait() not in allowed:
-                text = _reason(_ends(words))
+                text = _reason(complaints.heard())
                 raise DriverError(f"{name} failed: {text or f'status {process.returncode}'}")
         finally:
             await _end(process)
-
-
-@contextmanager
-def _memory(size: int) -> Iterator[int]:
-    """A file that takes memory as it is written, and no more than `size` bytes."""
-    file = os.memfd_create("tool", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-    try:
-        os.ftruncate(file, size)
-        fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
-        yield file
-    finally:
-        os.close(file)
-
-
-def _ends(file: int) -> bytes:
-    """The beginning and the end of what was written to such a file."""
-    size = os.lseek(file, 0, os.SEEK_CUR)
-    last = min(size, _LOOKED_AT)
-    return os.pread(file, min(size - last, _LOOKED_AT), 0) + os.pread(file, last, size - last)
 
 
 async def _end(process: trio.Process) -> None:

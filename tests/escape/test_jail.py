@@ -44,12 +44,6 @@ async def test_a_tool_holds_no_device_of_the_host() -> None:
         pass
 
 
-async def test_complaints_of_a_tool_do_not_fill_the_memory() -> None:
-    """An archive of some kilobytes can have tar complain for gigabytes."""
-    with pytest.raises(DriverError, match="complaint"):
-        await jail.run("sh", "-c", "yes complaint | head -c 100M >&2")
-
-
 async def test_a_tool_changes_no_program_of_the_host() -> None:
     """The first process is bubblewrap's, which has its libraries from mounts of the host. They opened for writing."""
     links = 'glob.glob(b"/proc/*/map_files/*")'

@@ -17,7 +17,7 @@ from lxdnode.drivers.storage.base import is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
 
 _RECEIVE = 'ulimit -v "$0" && exec btrfs receive --quiet "/place/$1"'
-_UNPACK = 'ulimit -v "$2" && tar -xOf /archive "$0" | btrfs receive --quiet "/place/$1"'
+_UNPACK = 'ulimit -v "$2" && tar --no-unquote -xOf /archive "$0" | btrfs receive --quiet "/place/$1"'
 _JOIN = 'mkdir -p "/volume/$0" && exec cp -dR --preserve=all --reflink=auto /inner/. "/volume/$0/"'
 _IOCTLS = (0x5000940E, 0x50009417, 0x80089419, 0x4008941A, 0xC0C89425, 0xD0009411, 0xD0009412)
 """What `btrfs receive` asks of the kernel: SUBVOL_CREATE, SNAP_CREATE_V2, SUBVOL_GETFLAGS, SUBVOL_SETFLAGS,
