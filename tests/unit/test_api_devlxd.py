@@ -40,7 +40,7 @@ NO_PROCESS = 2**30
 """Nobody is the root of its container."""
 
 
-@pytest.mark.parametrize(("pid", "status"), [(os.getpid(), b"400"), (NO_PROCESS, b"401")])
+@pytest.mark.parametrize(("pid", "status"), [(os.getpid(), b"400"), (NO_PROCESS, b"401")], ids=["known", "unknown"])
 async def test_a_body_from_inside_a_container_is_not_read(tmp_path: Path, pid: int, status: bytes) -> None:
     async with alone(tmp_path) as site, inside(site, pid) as stream:
         with measured() as steps:
