@@ -25,7 +25,6 @@ from lxdnode.node.networks.records import NETWORKS, NOUN, Network
 from lxdnode.node.networks.repairs import Repairs
 from lxdnode.node.node import Node
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.store.documents import View
 from lxdnode.raft.log import Log
 
 logger = structlog.get_logger(__name__)
@@ -47,6 +46,7 @@ class Networks(Keeper[Network]):
         """What this process has brought up, by name, with the configuration that is in force."""
         self._hosts: dict[str, list[Host]] = {}
         """The hosts of each network as they were written last."""
+        self._wanted = users.Hosts()
         self._writing = trio.Lock()
         self.repairs = Repairs(node, self._running, self._writing, self._repair)
 
@@ -55,7 +55,7 @@ class Networks(Keeper[Network]):
     async def make(self, record: Network) -> dict[str, str]:
         part = record.part(self._node.member)
         bridge = self._bridge(record)
-        hosts = (await users.hosts(self._node.store.view())).get(record.name, [])
+        hosts = (await self._wanted.by_network(self._node.log)).get(record.name, [])
         self._running.pop(record.name, None)  # Else an interface that leaves is taken in again.
         async with self._writing:  # Else its server is started by who writes static leases, too.
             await bridge.start(hosts)
@@ -106,10 +106,9 @@ class Networks(Keeper[Network]):
     async def _write_hosts(self) -> None:
         """One at a time: an older state must not be written over a newer one."""
         async with self._writing:
-            await self._write_hosts_of(self._node.store.view())
+            await self._write_hosts_of(await self._wanted.by_network(self._node.log))
 
-    async def _write_hosts_of(self, view: View) -> None:
-        found = await users.hosts(view)
+    async def _write_hosts_of(self, found: Mapping[str, list[Host]]) -> None:
         for name, bridge in list(self._running.items()):
             hosts, before = found.get(name, []), self._hosts.get(name, [])
             if hosts == before:

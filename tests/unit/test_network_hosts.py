@@ -1,0 +1,87 @@
+"""The static leases follow the documents, and a change of one container costs no look at the others."""
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from lxdnode.node.containers.records import CONTAINERS, STATUS, Container, Expanded, Status, expand
+from lxdnode.node.networks import users
+from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.store.documents import R, Table, View
+from lxdnode.node.store.store import Store
+from lxdnode.raft import changes
+from lxdnode.raft.log import Log
+from tests.harness.changes import member_put
+from tests.harness.logs import change
+
+
+async def store_with(names: str, directory: Path, nursery: trio.Nursery) -> Store:
+    """Has a container for each letter, with a nic on `br0` by its profile."""
+    log = Log.create(directory, cluster="c", initial=change(None, member_put(1, voter=True)))
+    await nursery.start(log.run)
+    store = Store(log, 1)
+    await put(store, PROFILES, "p", on("br0"))
+    for name in names:
+        await put(store, CONTAINERS, name, Container(name=name, member=1, pool="default", profiles=["p"]))
+        await put(store, STATUS, name, with_address(f"00:16:3e:00:00:0{name}"))
+    return store
+
+
+def on(network: str) -> Profile:
+    return Profile(name="p", devices={"eth0": {"type": "nic", "nictype": "bridged", "parent": network}})
+
+
+def with_address(hwaddr: str) -> Status:
+    return Status(volatile={"volatile.eth0.hwaddr": hwaddr})
+
+
+async def put(store: Store, table: Table[R], id: str, record: R) -> None:
+    await store.transact(lambda draft: draft.put(table, id, record), author="test", request="put")
+
+
+async def ends(hosts: users.Hosts, store: Store) -> dict[str, list[str]]:
+    """Network -> the last digit of each MAC address."""
+    return {name: [host.hwaddr[-1] for host in found] for name, found in (await hosts.by_network(store.log)).items()}
+
+
+async def test_only_what_has_changed_is_read(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, hosts, read = await store_with("abc", tmp_path / "raft", nursery), users.Hosts(), list[str]()
+    assert await ends(hosts, store) == {"br0": ["a", "b", "c"]}
+
+    def counted(view: View, id: str) -> Expanded:
+        read.append(id)
+        return expand(view, id)
+
+    monkeypatch.setattr(users, "expand", counted)
+    await put(store, STATUS, "a", with_address("00:16:3e:00:00:0f"))
+    await store.transact(lambda draft: draft.delete(CONTAINERS, "b"), author="test", request="delete")
+    assert await ends(hosts, store) == {"br0": ["f", "c"]}
+    assert read == ["a"]
+
+
+async def test_a_profile_changes_all_its_containers(tmp_path: Path, nursery: trio.Nursery) -> None:
+    store, hosts = await store_with("ab", tmp_path / "raft", nursery), users.Hosts()
+    assert await ends(hosts, store) == {"br0": ["a", "b"]}
+    await put(store, PROFILES, "p", on("br1"))
+    assert await ends(hosts, store) == {"br1": ["a", "b"]}
+
+
+async def test_all_is_read_when_the_log_has_forgotten_a_change(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "KEPT", 1)
+    store, hosts = await store_with("ab", tmp_path / "raft", nursery), users.Hosts()
+    assert await ends(hosts, store) == {"br0": ["a", "b"]}
+    await store.transact(lambda draft: draft.delete(CONTAINERS, "a"), author="test", request="delete")
+    await put(store, STATUS, "b", with_address("00:16:3e:00:00:0f"))
+    assert await ends(hosts, store) == {"br0": ["f"]}
+
+
+async def test_all_is_read_after_a_join(tmp_path: Path, nursery: trio.Nursery) -> None:
+    own, joined = await store_with("ab", tmp_path / "own", nursery), await store_with("cd", tmp_path / "new", nursery)
+    hosts = users.Hosts()
+    assert await ends(hosts, own) == {"br0": ["a", "b"]}
+    assert await ends(hosts, joined) == {"br0": ["c", "d"]}
