@@ -126,7 +126,9 @@ class Pool:
 
 
 def timed(work: Callable[[], object]) -> float:
-    """The milliseconds that some work takes."""
+    """The milliseconds that some work takes. It begins with all on the disk: LXD leaves its files in memory, so that
+    the next sync of lxd-node would write them, and removing them would cost LXD no disk at all."""
+    os.sync()
     began = time.perf_counter()
     work()
     return (time.perf_counter() - began) * 1000
