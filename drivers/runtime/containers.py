@@ -27,6 +27,7 @@ from lxdnode.drivers.runtime.options import Subject
 from lxdnode.drivers.runtime.process import Process, families, parent, waits_for_parent, words
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.runtime.spawning import Spawner
+from lxdnode.drivers.storage import tree
 
 Target = Literal["stop", "reboot"]
 _KILL_LIMIT, _KILL_PATIENCE = 30.0, 2.0
@@ -38,6 +39,10 @@ _AT_ONCE = 40
 """Containers that are taken up at the same time, each in a thread."""
 _GROUPS_PAUSE = 0.5
 _FREEZE_PAUSES = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.05)
+_OBEYED = ("config", "partial")
+"""What liblxc opens beside `rootfs` unasked: a configuration, whose hooks it runs as root of the host, and the mark of
+a container that it has half made. Whoever gave the image, backup or stream chose them. One that runs cannot write
+there."""
 
 
 @dataclass(frozen=True)
@@ -160,6 +165,8 @@ class Runtime:
     async def start(self, configuration: Configuration, file: Path, state: checkpoint.Kept | None = None) -> Running:
         """Writes the configuration to `file` and starts the container, with the processes of a `state` that was written
         before if one is given. DriverError with liblxc's or CRIU's words."""
+        for planted in filter(os.path.lexists, (self.directory / configuration.name / one for one in _OBEYED)):
+            await tree.remove(planted)
         try:
             async with _mounted(configuration, state is not None) as configuration:
                 await trio.to_thread.run_sync(self._prepare, configuration, file)
