@@ -16,7 +16,8 @@ import trio
 
 from lxdnode.drivers import jail
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage.base import is_directory
+from lxdnode.drivers.storage import tree
+from lxdnode.drivers.storage.base import STATE, is_directory
 
 _ATTRIBUTES = ("--numeric-owner", "-p", "--acls", "--xattrs", "--xattrs-include=*")
 _DEVICES = tuple(f"--exclude={path}" for path in ("dev/*", "./dev/*", "rootfs/dev/*", "./rootfs/dev/*"))
@@ -70,6 +71,7 @@ async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> No
     Owners, modes, ACLs and extended attributes are kept by number. DriverError with LXD's words; what was
     unpacked until then stays, for the caller to remove."""
     await _extract(image, target)
+    await tree.remove(target / STATE)  # It could pass for that of the container's processes, which CRIU obeys.
     if rootfs is not None:
         root = target / "rootfs"
         _make_root(root, image)

@@ -198,3 +198,14 @@ def test_the_host_does_not_look_where_a_root_that_is_a_link_leads(server: Daemon
     image = tarball([member("metadata.yaml", content=METADATA), member("rootfs", link="/" + "x" * 300)])
     with pytest.raises(ApiError, match="Image is missing a rootfs"):
         launch(server, tmp_path, "astray", image)
+
+
+def test_an_image_brings_no_state_of_processes(server: Daemon, tmp_path: Path) -> None:
+    """A snapshot kept it. A restore of that which failed half-way put it in the place of the state that a stop had
+    stored, and CRIU does as root what is written there."""
+    metadata = tarball([member("metadata.yaml", content=METADATA), member("state/inventory.img", content=b"planted")])
+    launch(server, tmp_path, "stored", metadata, split(assemble(find_busybox()))[1])
+    try:
+        assert not (server.directory / "containers/stored/state").exists()
+    finally:
+        server.lxc("delete", "stored")
