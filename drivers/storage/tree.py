@@ -21,6 +21,8 @@ _FILL = ("-dR", "--preserve=mode,ownership,timestamps,links,xattr", "--reflink=a
 _SLEEP = ("clock_nanosleep",)
 """When its work is done, rsync sleeps twice for 20 ms before it looks whether its other processes have ended. Where it
 cannot sleep it looks at once. `--bwlimit` waits by another call."""
+_LONG = "?" * 3000 + "*"
+"""Matches the paths that come near the 4096 bytes which rsync can handle. A container can make longer ones."""
 _PAUSE = 0.2
 """Seconds for which a container stands still at first, in the hope that this is all."""
 
@@ -95,8 +97,10 @@ async def restore(source: Path, target: Path, *, limit: str = "") -> None:
 
 async def drop_links(path: Path) -> None:
     """Leaves one name to each file in a tree that rsync is to fill again. rsync makes hard links, but never parts them:
-    two files with the same content would stay one, with one owner and mode."""
-    await jail.run("find", "/tree", "-xdev", "!", "-type", "d", "-links", "+1", "-delete", writes={"/tree": path})
+    two files with the same content would stay one, with one owner and mode. What lies too deep for rsync to delete
+    it goes as well."""
+    unfit = ("(", "!", "-type", "d", "-links", "+1", "-o", "-path", _LONG, ")")
+    await jail.run("find", "/tree", "-xdev", *unfit, "-delete", writes={"/tree": path})
 
 
 async def sync(*paths: Path) -> None:

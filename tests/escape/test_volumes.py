@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.escape.conftest import Outside
+from tests.escape.conftest import Guest, Outside
 from tests.harness.daemons import ApiError, Daemon
 
 pytestmark = pytest.mark.slow
@@ -105,3 +105,25 @@ def test_a_server_cannot_send_a_container_whose_root_is_a_link(pair: tuple[Daemo
     refused = hostile.lxc("copy", "this:sent", "other:sent", check=False)
     assert b"has no root file system" in refused.stderr
     assert ours.request("GET", "/1.0/containers/sent")[0] == 404
+
+
+_DEEP = 'cd %s && mkdir d && for i in $(seq 25); do mkdir e; mv d "e/$(printf "\\n%%0200d" 0)"; mv e d; done'
+"""Makes a path that is longer than any that the kernel takes."""
+
+
+def test_a_path_without_end_keeps_nothing_from_being_restored(guest: Guest) -> None:
+    """rsync could not delete it. No container started with the volume any more."""
+    server = guest.server
+    server.lxc("storage", "volume", "create", "default", "common")
+    server.lxc("storage", "volume", "snapshot", "default", "common", "good")
+    guest.plug(common={"type": "disk", "pool": "default", "source": "common", "path": "/common"})
+    server.lxc("snapshot", guest.name, "good")
+    guest.power("start")
+    assert guest.run(f"{_DEEP % '/common'}; {_DEEP % '/root'}; ls -d /common/d /root/d")[0] == 0
+    guest.power("stop")
+    server.lxc("storage", "volume", "restore", "default", "common", "good")
+    server.lxc("restore", guest.name, "good")
+    guest.power("start")
+    assert guest.run("test -e /common/d || test -e /root/d") == (1, "")
+    server.lxc("delete", "--force", guest.name)
+    server.lxc("storage", "volume", "delete", "default", "common")
