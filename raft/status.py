@@ -11,7 +11,7 @@ from lxdnode.raft.transaction import Members
 class Status:
     """How this member sees the log. `missing` names the voters that a majority lacks; `needs_level` the level that
     stopped it from applying; `removed`: the others said that it is no member any more; `superseded`: the cluster was
-    recovered without it. `held`, as leader: up to which index each voter has the log on its disk."""
+    recovered without it. `held`, as leader: up to which index each member has the log on its disk."""
 
     member: int
     term: int
@@ -45,5 +45,5 @@ class Status:
             needs_level=driver.halt.needs_level,
             superseded=driver.halt.superseded,
             disk_full=driver.disk_full,
-            held={voter: core.match(voter) for voter in journal.members.voters},
+            held={member: core.match(member) for member in journal.members.all},
         )

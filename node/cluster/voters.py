@@ -27,6 +27,8 @@ REPLACE_AFTER = 10.0
 """Seconds after which a voter that is not heard is replaced; a restart must not cost it its vote."""
 PROMOTE_WITHIN = 1.0
 """Seconds within which a spare must have been heard to get a vote."""
+TRY_LIMIT = 5.0
+"""Seconds in which the disks of the needed voters must take an entry, before a vote changes."""
 JOIN_LIMIT = 60.0
 """Seconds after which a join whose server is not heard is forgotten."""
 AUTHOR, REQUEST = "leader", "voters"
@@ -49,13 +51,18 @@ async def keep(node: Node, cluster: Membership, own: Log) -> None:
 async def _step(node: Node, cluster: Membership, own: Log) -> None:
     """Makes the changes that are due, one right after the other: between two promotions an even number votes, and the
     loss of one member more than before would cost the quorum."""
+    is_tried = False
     while (change := membership.plan(own.state, *_situation(node, own), node.member)) is not None:
         if isinstance(change, membership.HandOver):
             await own.hand_over()
             break
-        if not change.voter and not _can_spare(own, change.member):
+        if not _has_majority(own, change):
             break
-        await node.store.transact(partial(_vote, change=change), author=AUTHOR, request=REQUEST)
+        if is_tried:
+            await node.store.transact(partial(_vote, change=change), author=AUTHOR, request=REQUEST)
+        else:
+            await _try_disks(node, own, change)
+            is_tried = True
     for number in [number for number, age in own.liveness().items() if age > JOIN_LIMIT]:
         await node.store.transact(partial(cluster.forget_join, number=number), author=AUTHOR, request=REQUEST)
 
@@ -80,12 +87,27 @@ def _present(own: Log) -> set[int]:
     return heard | {own.identity.member}
 
 
-def _can_spare(own: Log, voter: int) -> bool:
-    """Whether most of the other voters are there. One that has just failed must come back, or lose its vote, first.
-    So must one whose disk lacks the last change of members: a full one is heard all the same."""
-    held, changed = own.status().held, own.state.group_revision(MEMBERS.name, "")
-    others = held.keys() - {voter}
-    return 2 * sum(held[number] >= changed for number in others & _present(own)) > len(others)
+def _has_majority(own: Log, change: membership.VoteChange) -> bool:
+    """Whether most of those who vote after a change are there. One that has just failed must come back, or lose its
+    vote, first. So must one whose disk lacks the last change of members: a full one is heard all the same."""
+    status, changed = own.status(), own.state.group_revision(MEMBERS.name, "")
+    after = set(status.members.voters) ^ {change.member}
+    ready = [number for number in after & _present(own) if status.held.get(number, 0) >= changed]
+    return own.is_leader and 2 * len(ready) > len(after)
+
+
+async def _try_disks(node: Node, own: Log, change: membership.VoteChange) -> None:
+    """Writes a member's document as it is, and waits for the disks that the change needs. In a quiet cluster a full one
+    lacks nothing, and would first fail at the change, which is in force at once."""
+    await node.store.transact(partial(_touch, number=change.member), author=AUTHOR, request=REQUEST)
+    with trio.move_on_after(TRY_LIMIT):
+        while own.is_leader and not _has_majority(own, change):  # noqa: ASYNC110 - acknowledgements make no event
+            await trio.sleep(0.01)
+
+
+def _touch(draft: Draft, number: int) -> None:
+    if (found := find_member(draft, number)) is not None:
+        draft.put(MEMBERS, str(number), found)
 
 
 def _vote(draft: Draft, change: membership.VoteChange) -> None:

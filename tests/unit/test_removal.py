@@ -63,3 +63,30 @@ async def test_no_vote_is_taken_while_the_disk_of_a_needed_voter_takes_nothing(
     finally:
         mended.set()
     await within(5, lambda: leaving not in leader.status().members.voters)
+
+
+async def test_no_vote_goes_to_a_spare_whose_disk_has_stopped_since_the_last_change(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In a quiet cluster it lacks nothing. With its vote, two of four would have to commit."""
+    monkeypatch.setattr(voters, "REPLACE_AFTER", 1.0)
+    cluster = Cluster(tmp_path, nursery)
+    await cluster.found(3, spares=1)
+    await within(5, lambda: all(len(log.status().connected) == 3 for log in cluster.logs.values()))
+    leader, mended = cluster.leader, threading.Event()
+    assert leader is not None
+    own, spare = leader.identity.member, cluster.logs[4]
+    dead = cluster.follower.identity.member
+    await spare.caught_up()
+    node: Any = SimpleNamespace(store=Store(leader, own), member=own, settings=SimpleNamespace(number=lambda _key: 3))
+    spare._workers[0].submit(cast(Any, mended.wait), lambda _failure: None)
+    try:
+        before = leader.status().last
+        cluster.stop(dead)
+        nursery.start_soon(voters.keep, node, cast(Any, None), leader)
+        await within(5, lambda: leader.status().last > before)
+        await trio.sleep(voters.LOOK)
+        await leader.commit(change(leader))
+    finally:
+        mended.set()
+    await within(5, lambda: set(leader.status().members.voters) == {1, 2, 3, 4} - {dead})
