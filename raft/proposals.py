@@ -191,7 +191,9 @@ class Proposals:
 
     def take(self, state: State) -> bytes | None:
         """As leader: the entry to append now, of all that wait. A change of members, or one that raises the level, goes
-        alone, into an empty pipe."""
+        alone, into an empty pipe. What came from a member that is removed by now is dropped: it waited behind that."""
+        for identity in [one for one, queued in self._queue.items() if queued.origin not in self.journal.members]:
+            del self._queue[identity]
         if not self._queue or self.paused:
             return None
         chosen: list[_Queued] = []

@@ -57,6 +57,18 @@ def test_nothing_of_what_a_removed_member_says_is_heard() -> None:
     assert len(lone.sent("removed", to=4)) == told + 1
 
 
+def test_what_a_member_proposes_while_it_is_being_removed_is_not_appended() -> None:
+    """That waits behind its removal, and could take it back."""
+    lone = Lone((1, 2, 3), learners=(4,))
+    lone.lead()
+    back = encode(transaction(lone.driver.state, 4, writes=(member_put(4, voter=False),)))
+    lone.propose(change=transaction(lone.driver.state, 1, writes=(member_put(4, voter=False, phase="removed"),)))
+    lone.hear(4, "propose", transactions=[back])
+    for _ in range(2):
+        lone.answer_all()
+    assert 4 not in lone.driver.journal.members
+
+
 def _meet_a_removed_member(voters: int, off: Collection[str] = ()) -> tuple[World, int, int]:
     """One of five was away while another was removed, which is the first that it meets. Gives the numbers of both."""
     world = World(seed=1, off=off)
