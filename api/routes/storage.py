@@ -113,8 +113,8 @@ async def _change(call: Call, *, merges: bool) -> Response:
     if merges:
         description = record.description if description is None else description
         config = rules.shown_config(view, record, call.node.member, target) | config
-    await call.transact(lambda draft: rules.replace(draft, id, description or "", config, call.node.member, target))
-    await call.parts.storage.await_in_force(id)
+    if await call.transact(lambda draft: rules.replace(draft, id, description or "", config, call.node.member, target)):
+        await call.parts.storage.await_in_force(id)
     return empty()
 
 

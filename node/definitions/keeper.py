@@ -166,10 +166,19 @@ class Keeper(ABC, Generic[D]):
         self._raise(failed)
 
     async def _await_end(self, id: str, request: str, limit: float) -> dict[str, str]:
-        """Waits for the members, and finishes; returns why some failed, by their names."""
+        """Waits for the members, and finishes; returns why some failed, by their names. NodeError when the definition
+        is another one by then: the leader finishes for a member that is cut off, and the reasons are not kept."""
+        begun, name = self._node.store.view().get(self._noun.table, id), self._name(id)
         await self._until(id, lambda record: rules.is_reported(record, self._reachable()), limit, keep_own=True)
         reachable = self._reachable()
-        return await self._write(request, lambda draft: rules.finish(self._noun, draft, id, reachable))
+
+        def rule(draft: Draft) -> dict[str, str]:
+            record = draft.get(self._noun.table, id)
+            if begun is None or record is None or record.phase == "deleting" or record.version != begun.version:
+                raise NodeError(f"{self._noun.kind} {name}: taken back, changed or deleted meanwhile; look at it")
+            return rules.finish(self._noun, draft, id, reachable)
+
+        return await self._write(request, rule)
 
     async def await_changed(self, id: str) -> None:
         """Returns when every member that can be reached has the newest version in force. NodeError when one failed."""

@@ -60,9 +60,9 @@ def shown_config(view: View, pool: Pool, me: int, target: int | None) -> dict[st
 
 def replace(
     draft: Draft, id: str, description: str, config: Mapping[str, str], me: int, target: int | None = None
-) -> None:
-    """Gives a pool another configuration, as `shown_config` has it. Invalid for wrong keys, NodeError for those that
-    cannot change."""
+) -> bool:
+    """Gives a pool another configuration, as `shown_config` has it; returns whether members have something to do for
+    it. Invalid for wrong keys, NodeError for those that cannot change."""
     pool = draft.get(POOLS, id)
     if pool is None:
         raise NodeError("The storage pool was deleted meanwhile")
@@ -76,9 +76,11 @@ def replace(
         raise Invalid("Only node-specific config keys can be changed with a target")
     changed = {key for key in old.keys() | new.keys() if old.get(key, "") != new.get(key, "")}
     _check_change(pool, old, {key: new.get(key, "") for key in changed})
-    definition_rules.change(NOUN, draft, id, description, shared, any(not key.startswith("user.") for key in changed))
+    acts = any(not key.startswith("user.") for key in changed)
+    definition_rules.change(NOUN, draft, id, description, shared, acts)
     if member is not None:
         definition_rules.set_own(NOUN, draft, id, member, _with_source(own, old))
+    return acts
 
 
 def _check_change(pool: Pool, old: Mapping[str, str], changed: Mapping[str, str]) -> None:
