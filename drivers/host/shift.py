@@ -27,13 +27,13 @@ def shift(root: Path, old: IdMap, new: IdMap, *, resumed: bool = False) -> None:
 
     `resumed`: it was begun before and broken off. Then one of the maps must be the empty one: what was done is told by
     its ids. The file at which it broke off may lack its capabilities, or have ACLs with the ids of before."""
-    linked: set[int] = set()
+    linked: set[tuple[int, int]] = set()
     for name, directory in _below(root):
         found = os.stat(name, dir_fd=directory, follow_symlinks=False)
         if found.st_nlink > 1 and not stat.S_ISDIR(found.st_mode):
-            if found.st_ino in linked:  # By another of its names.
+            if (found.st_dev, found.st_ino) in linked:  # By another of its names. Each subvolume has its own numbers.
                 continue
-            linked.add(found.st_ino)
+            linked.add((found.st_dev, found.st_ino))
         if not resumed or not _is_done(found.st_uid, old, new):
             _move(name, directory, found, old, new)
 

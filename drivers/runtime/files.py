@@ -117,6 +117,10 @@ class Root:
         with self._at(path, os.O_PATH) as descriptor:
             yield descriptor
 
+    def directory(self, path: str) -> AbstractContextManager[int]:
+        """An open directory, a link at the end of `path` not followed."""
+        return self._at(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+
     def is_hosts(self, descriptor: int) -> bool:
         """Whether a file belongs to nobody inside. Root there can have any path lead to what the host shares with the
         container, such as /sys/kernel."""
@@ -143,7 +147,7 @@ class Root:
         """The names in a directory, without `.` and `..`. OSError for more than _MOST: a file system that the container
         serves itself may have names without end."""
         with (
-            self._at(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW) as descriptor,
+            self.directory(path) as descriptor,
             os.scandir(descriptor) as found,
         ):
             names = [one.name for one in islice(found, _MOST + 1)]

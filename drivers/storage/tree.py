@@ -87,7 +87,6 @@ async def copy(source: Path, target: Path, *, limit: str = "") -> None:
 
 async def restore(source: Path, target: Path, *, limit: str = "") -> None:
     """As `copy`, for a `target` that a container has had. It is on the disk afterwards."""
-    await trio.to_thread.run_sync(subvolumes.delete_below, target)  # No tool for files removes read-only ones.
     await drop_links(target)
     await copy(source, target, limit=limit)
     await sync(target)
@@ -95,7 +94,10 @@ async def restore(source: Path, target: Path, *, limit: str = "") -> None:
 
 async def drop_links(path: Path) -> None:
     """Leaves one name to each file in a tree that rsync is to fill again. rsync makes hard links, but never parts them:
-    two files with the same content would stay one, with one owner and mode."""
+    two files with the same content would stay one, with one owner and mode.
+
+    Subvolumes in it go as well: no tool for files changes read-only ones."""
+    await trio.to_thread.run_sync(subvolumes.delete_below, path)
     await jail.run("find", "/tree", "-xdev", "!", "-type", "d", "-links", "+1", "-delete", writes={"/tree": path})
 
 

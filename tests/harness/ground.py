@@ -49,7 +49,7 @@ FILES = (
     "drivers/runtime/mounts.py",
     "drivers/runtime/spawning.py",
     "drivers/storage/archive.py",
-    *(f"drivers/storage/btrfs/{name}.py" for name in ("disk", "driver", "quotas", "subvolumes")),
+    *(f"drivers/storage/btrfs/{name}.py" for name in ("disk", "driver", "nesting", "quotas", "subvolumes")),
     "drivers/storage/dir/driver.py",
     "drivers/storage/disks.py",
     "drivers/storage/tree.py",

@@ -9,7 +9,7 @@ import fcntl
 import os
 import struct
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 from uuid import UUID
@@ -18,7 +18,8 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import is_directory
 
 _CREATE, _DESTROY, _SNAPSHOT, _SET_FLAGS = 0x5000940E, 0x5000940F, 0x50009417, 0x4008941A
-_SYNC = 0x9408
+_SYNC, _GET_FLAGS = 0x9408, 0x80089419
+_LOOK_UP, _WAY = 0xD0009412, struct.Struct("QQ4080s")
 _READ_ONLY = 1 << 1
 _BY_NAME = struct.Struct("q4088s")
 _OF_ANOTHER = struct.Struct("qQQ32s4040s")
@@ -54,13 +55,13 @@ class Identity(NamedTuple):
 
 def identify(path: Path) -> Identity:
     """Which subvolume a directory is in. DriverError."""
-    with _failing(f"The btrfs subvolume {path} cannot be read"), _opened(path) as descriptor:
+    with failing(f"The btrfs subvolume {path} cannot be read"), opened(path) as descriptor:
         return Identity(*_IDENTITY.unpack_from(fcntl.ioctl(descriptor, _DESCRIBE, bytes(_DESCRIPTION_SIZE))))
 
 
 def file_system(path: Path) -> str:
     """The UUID of the btrfs that a directory is in. DriverError."""
-    with _failing(f"The btrfs subvolume {path} cannot be read"), _opened(path) as descriptor:
+    with failing(f"The btrfs subvolume {path} cannot be read"), opened(path) as descriptor:
         [found] = _FILE_SYSTEM.unpack(fcntl.ioctl(descriptor, _DESCRIBE_ALL, bytes(_FILE_SYSTEM.size)))
     return str(UUID(bytes=found))
 
@@ -74,7 +75,7 @@ def born(path: Path) -> tuple[int, int]:
     """When the top directory of a subvolume was made, in seconds and nanoseconds. Snapshots of one origin, however far
     apart, have the same. DriverError."""
     answer = ctypes.create_string_buffer(_STATX.size)
-    with _failing(f"The btrfs subvolume {path} cannot be read"):
+    with failing(f"The btrfs subvolume {path} cannot be read"):
         if _libc.statx(-1, os.fsencode(path.absolute()), _NO_LINK, _BIRTH, answer):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     seconds, nanoseconds = _STATX.unpack(answer)
@@ -83,28 +84,33 @@ def born(path: Path) -> tuple[int, int]:
 
 def has_others(path: Path) -> bool:
     """Whether subvolumes lie in one: the root user of a container may have made some. DriverError."""
-    with _failing(f"The btrfs subvolume {path} cannot be read"), _opened(path) as descriptor:
+    with failing(f"The btrfs subvolume {path} cannot be read"), opened(path) as descriptor:
         return next(_children(descriptor), None) is not None
 
 
 def create(path: Path) -> None:
     """Makes an empty subvolume. DriverError."""
-    with _failing(f"The btrfs subvolume {path} cannot be made"), _opened(path.parent) as parent:
+    with failing(f"The btrfs subvolume {path} cannot be made"), opened(path.parent) as parent:
         _change(parent, _CREATE, _BY_NAME.pack(0, os.fsencode(path.name)))
 
 
 def snapshot(source: Path, target: Path) -> None:
     """Makes a subvolume with the content that another one has at this moment, but for the subvolumes in it.
     DriverError."""
-    failing = _failing(f"The btrfs subvolume {target} cannot be made")
-    with failing, _opened(source) as descriptor, _opened(target.parent) as parent:
-        _change(parent, _SNAPSHOT, _OF_ANOTHER.pack(descriptor, 0, 0, b"", os.fsencode(target.name)))
+    said = failing(f"The btrfs subvolume {target} cannot be made")
+    with said, opened(source) as descriptor, opened(target.parent) as parent:
+        snapshot_at(descriptor, parent, target.name)
+
+
+def snapshot_at(subvolume: int, directory: int, name: str) -> None:
+    """The same of an open subvolume, in an open directory. OSError."""
+    _change(directory, _SNAPSHOT, _OF_ANOTHER.pack(subvolume, 0, 0, b"", os.fsencode(name)))
 
 
 def seal(path: Path) -> None:
     """Makes a subvolume read-only. DriverError."""
-    with _failing(f"The btrfs subvolume {path} cannot be made read-only"), _opened(path) as descriptor:
-        fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("Q", _READ_ONLY))
+    with failing(f"The btrfs subvolume {path} cannot be made read-only"), opened(path) as descriptor:
+        set_read_only(descriptor, True)
 
 
 def mark_received(path: Path) -> None:
@@ -112,62 +118,91 @@ def mark_received(path: Path) -> None:
     only from such ones. DriverError."""
     own = identify(path)
     if not any(own.received):
-        with _failing(f"The btrfs subvolume {path} cannot be marked"), _opened(path) as descriptor:
-            _make_writable(descriptor)
+        with failing(f"The btrfs subvolume {path} cannot be marked"), opened(path) as descriptor:
+            set_read_only(descriptor, False)
             fcntl.ioctl(descriptor, _SET_RECEIVED, _RECEIVED.pack(own.uuid, own.changed))
         seal(path)
 
 
 def rename(path: Path, new: Path) -> None:
     """Gives a subvolume, or a folder of them, another name. DriverError."""
-    with _failing(f"{path} cannot be renamed"):
+    with failing(f"{path} cannot be renamed"):
         path.rename(new)
 
 
 def sync(path: Path) -> None:
     """Has all on the disk that was written to the file system before. DriverError."""
-    with _failing(f"The btrfs subvolume {path} cannot be written to the disk"), _opened(path) as descriptor:
+    with failing(f"The btrfs subvolume {path} cannot be written to the disk"), opened(path) as descriptor:
         fcntl.ioctl(descriptor, _SYNC)
 
 
 def delete(path: Path) -> None:
     """Removes a subvolume, and those that lie in it. DriverError."""
     delete_below(path)
-    with _failing(f"The btrfs subvolume {path} cannot be removed"), _opened(path.parent) as parent:
+    with failing(f"The btrfs subvolume {path} cannot be removed"), opened(path.parent) as parent:
         _change(parent, _DESTROY, _BY_NAME.pack(0, os.fsencode(path.name)))
 
 
 def delete_below(path: Path) -> None:
     """Removes the subvolumes that lie in a directory, however deep; nothing on another file system. DriverError."""
-    with _failing(f"The btrfs subvolumes in {path} cannot be removed"), _opened(path) as top:
-        try:
-            found = _below(top)
-        except OSError as error:
-            if error.errno == errno.ENOTTY:
-                return
-            raise
-        if os.fstat(top).st_ino == _TOP:
-            _make_writable(top)
-        for number in found:
-            with _by_number(top, number, _TOP) as subvolume:
-                _make_writable(subvolume)
-                found += [child for child, _directory in _children(subvolume)]
+    with failing(f"The btrfs subvolumes in {path} cannot be removed"), opened(path) as top:
+        found = list(inside(top))
+        _make_writable(top, found)
         for number in reversed(found):
-            with _by_number(top, number, _TOP) as subvolume:
+            with by_number(top, number) as subvolume:
                 _number, name, above, directory = _describe(subvolume)
-            with _by_number(top, above, directory) as place:
+            with by_number(top, above, directory) as place:
                 _change(place, _DESTROY, _BY_NAME.pack(0, name))
 
 
-def _make_writable(subvolume: int) -> None:
+def _make_writable(top: int, found: list[int]) -> None:
     """Nothing goes from one that is read-only."""
-    fcntl.ioctl(subvolume, _SET_FLAGS, struct.pack("Q", 0))
+    if os.fstat(top).st_ino == _TOP:
+        with suppress(OSError):  # Other file systems have this number too.
+            set_read_only(top, False)
+    for number in found:
+        with by_number(top, number) as subvolume:
+            set_read_only(subvolume, False)
+
+
+def is_read_only(subvolume: int) -> bool:
+    """Of an open subvolume. OSError."""
+    return bool(struct.unpack("Q", fcntl.ioctl(subvolume, _GET_FLAGS, bytes(8)))[0] & _READ_ONLY)
+
+
+def set_read_only(subvolume: int, value: bool) -> None:
+    """Of an open subvolume. OSError."""
+    fcntl.ioctl(subvolume, _SET_FLAGS, struct.pack("Q", _READ_ONLY if value else 0))
+
+
+def locate(subvolume: int) -> tuple[int, str]:
+    """The number of the subvolume in which an open one lies, and its path there. OSError, also for a very long one."""
+    _number, name, above, directory = _describe(subvolume)
+    answer = bytearray(_WAY.pack(above, directory, b""))
+    fcntl.ioctl(subvolume, _LOOK_UP, answer)
+    return above, os.fsdecode(_WAY.unpack(answer)[2].split(b"\0")[0] + name)
+
+
+def inside(top: int) -> Iterator[int]:
+    """The numbers of the subvolumes in an open directory, each after the one in which it lies; none on another file
+    system. OSError."""
+    try:
+        found = _below(top)
+    except OSError as error:
+        if error.errno == errno.ENOTTY:
+            return
+        raise
+    for number in found:
+        yield number
+        with by_number(top, number) as subvolume:
+            found += [child for child, _directory in _children(subvolume)]
 
 
 def _below(top: int) -> list[int]:
     """The subvolumes in an open directory, without those that lie in them."""
-    own, known = _describe(top)[0], {_TOP: False, os.fstat(top).st_ino: True}
-    return [child for child, directory in _children(top) if _is_below(top, own, directory, known)]
+    own, inode = _describe(top)[0], os.fstat(top).st_ino
+    known = {_TOP: False, inode: True}
+    return [child for child, directory in _children(top) if inode == _TOP or _is_below(top, own, directory, known)]
 
 
 def _is_below(top: int, subvolume: int, directory: int, known: dict[int, bool]) -> bool:
@@ -176,7 +211,7 @@ def _is_below(top: int, subvolume: int, directory: int, known: dict[int, bool]) 
     way = []
     while directory not in known:
         way.append(directory)
-        with _by_number(top, subvolume, directory) as descriptor:
+        with by_number(top, subvolume, directory) as descriptor:
             directory = _above(descriptor)
     known.update(dict.fromkeys(way, known[directory]))
     return known[directory]
@@ -227,7 +262,8 @@ def _change(parent: int, request: int, arguments: bytes) -> None:
 
 
 @contextmanager
-def _opened(path: Path) -> Iterator[int]:
+def opened(path: Path) -> Iterator[int]:
+    """The top of a volume, or a directory that holds volumes. OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         yield descriptor
@@ -236,8 +272,8 @@ def _opened(path: Path) -> Iterator[int]:
 
 
 @contextmanager
-def _by_number(filesystem: int, subvolume: int, directory: int) -> Iterator[int]:
-    """A directory of a subvolume of the file system on which a descriptor is."""
+def by_number(filesystem: int, subvolume: int, directory: int = _TOP) -> Iterator[int]:
+    """A directory of a subvolume of the file system on which a descriptor is. OSError."""
     handle = _HANDLE.pack(_HANDLE_SIZE, _HANDLE_TYPE, directory, subvolume, 0)
     descriptor = _libc.open_by_handle_at(filesystem, handle, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     if descriptor < 0:
@@ -249,7 +285,8 @@ def _by_number(filesystem: int, subvolume: int, directory: int) -> Iterator[int]
 
 
 @contextmanager
-def _failing(words: str) -> Iterator[None]:
+def failing(words: str) -> Iterator[None]:
+    """Makes a DriverError that begins with some words of an OSError."""
     try:
         yield
     except OSError as error:

@@ -18,6 +18,7 @@ from lxdnode.drivers.host.idmap import IdMap, can_map, decode, encode, is_same
 from lxdnode.drivers.host.shift import shift
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.storage.btrfs import nesting
 from lxdnode.drivers.storage.keys import LAST_MAP
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.intents import SHIFTS
@@ -36,10 +37,12 @@ Users = Callable[[], Iterable[tuple[str, str, Iterable[Mapping[str, str]]]]]
 
 
 class Shift(msgspec.Struct):
-    """A note of a shift that was begun, by the id of its tree: both maps as documents have them."""
+    """A note of a shift that was begun, by the id of its tree: both maps as documents have them. `read_only`: the
+    numbers of the subvolumes in it that are writable only for the shift."""
 
     old: str
     new: str
+    read_only: list[int] = []
 
 
 class Shifts:
@@ -64,7 +67,7 @@ class Shifts:
         begun = self._node.notes.get(self._kind, id, Shift)
         if begun is None:
             return recorded
-        await self._shift(id, path, decode(begun.old), decode(begun.new), resumed=True)
+        await self._shift(id, path, decode(begun.old), decode(begun.new), begun)
         return decode(begun.new)
 
     async def shift(self, id: str, path: Path, old: IdMap, new: IdMap) -> None:
@@ -73,12 +76,15 @@ class Shifts:
             if before != after:
                 await self._shift(id, path, before, after)
 
-    async def _shift(self, id: str, path: Path, old: IdMap, new: IdMap, *, resumed: bool = False) -> None:
-        self._node.notes.put(self._kind, id, Shift(encode(old), encode(new)))
+    async def _shift(self, id: str, path: Path, old: IdMap, new: IdMap, begun: Shift | None = None) -> None:
+        read_only = begun.read_only if begun else await trio.to_thread.run_sync(nesting.read_only, path)
+        self._node.notes.put(self._kind, id, Shift(encode(old), encode(new), read_only))
+        await trio.to_thread.run_sync(nesting.set_read_only, path, read_only, False)
         try:
-            await trio.to_thread.run_sync(partial(shift, path, old, new, resumed=resumed))
+            await trio.to_thread.run_sync(partial(shift, path, old, new, resumed=begun is not None))
         except OSError as error:
             raise DriverError(f"The owners of the files in {path} cannot be changed: {error.strerror}") from error
+        await trio.to_thread.run_sync(nesting.set_read_only, path, read_only, True)
         await self._node.store.transact(
             lambda draft: self._record(draft, id, encode(new)),
             author=f"member:{self._node.member}",

@@ -1,0 +1,35 @@
+"""Subvolumes of btrfs in the volume of a container, as a Docker or systemd inside would make them."""
+
+import os
+from pathlib import Path
+
+from lxdnode.drivers.storage.btrfs import subvolumes
+
+NESTED = {"rootfs/a": "writable", "rootfs/a/x-y/b": "read-only", "rootfs/a/x-y/b/c": "writable"}
+"""What `shape` says after `nest`."""
+
+
+def nest(volume: Path) -> None:
+    """Makes them, each with a file that says its path. They belong to whom the root file system belongs."""
+    owner = (volume / "rootfs").stat()
+    for name in NESTED:
+        path = volume / name
+        path.parent.mkdir(exist_ok=True)
+        subvolumes.create(path)
+        (path / "file").write_text(name)
+        for made in (path.parent, path, path / "file"):
+            os.chown(made, owner.st_uid, owner.st_gid)
+    subvolumes.seal(volume / "rootfs/a/x-y/b")
+
+
+def shape(volume: Path) -> dict[str, str]:
+    """What each of them is now: writable, read-only or a directory. All have their files."""
+    assert [(volume / name / "file").read_text() for name in NESTED] == list(NESTED)
+    return {name: _kind(volume / name) for name in NESTED}
+
+
+def _kind(path: Path) -> str:
+    if path.stat().st_dev == path.parent.stat().st_dev:
+        return "directory"
+    with subvolumes.opened(path) as descriptor:
+        return "read-only" if subvolumes.is_read_only(descriptor) else "writable"
