@@ -42,13 +42,15 @@ async def send_files(call: Call) -> None:
 @route("GET", "/internal/containers/<id>/volumes")
 async def send_volumes(call: Call) -> Response:
     """The volumes of a container that moves away and of its snapshots in one stream, from a pool on btrfs or ZFS.
-    `move` names this move, `last` the one of which the asking member has kept what was sent."""
+    `move` names this move, `last` the one of which the asking member has kept what was sent. `nested=1`: it
+    takes subvolumes of btrfs in these volumes."""
     if call.caller.member is None:
         raise Forbidden()
     move, last = call.query.get("move", ""), call.query.get("last", "")
     if not re.fullmatch("[0-9a-f]{0,64}", move + last):
         raise Invalid("move and last are words of 32 hexadecimal digits")
-    return raw(call.parts.containers.moves.volumes(call.arguments["id"], move, last))
+    nested = call.query.get("nested") == "1"
+    return raw(call.parts.containers.moves.volumes(call.arguments["id"], move, last, nested))
 
 
 @route("POST", "/internal/volumes/<id>/release", long=True)

@@ -46,9 +46,11 @@ async def pack(
             await trio.to_thread.run_sync(os.fdatasync, descriptor)
 
 
-def streams_of(snapshots: Iterable[str]) -> list[str]:
-    """Where a tarball has the streams of these snapshots, and then that of the container."""
-    return [*(f"{SNAPSHOTS}/{name}.bin" for name in snapshots), f"{CONTAINER}.bin"]
+def stream_of(snapshot: str, path: str = "/") -> str:
+    """Where a tarball has the stream of a snapshot, or of the container (""), or of the subvolume at a path in it."""
+    volume = f"{SNAPSHOTS}/{snapshot}" if snapshot else CONTAINER
+    inner = path.removeprefix("/").replace("-", "--").replace("/", "-")
+    return f"{volume}_{inner}.bin" if inner else f"{volume}.bin"
 
 
 async def pack_streams(

@@ -106,7 +106,7 @@ class Data:
     async def _unpack(self, pool: str, name: str, size: str, origin: source.Archive) -> None:
         if origin.backend:
             names = [snapshot.name for snapshot in origin.snapshots]
-            await self._storage.unpack_container(pool, name, origin.path, origin.backend, names, size)
+            await self._storage.unpack_container(pool, name, origin.path, origin.backend, names, origin.inner, size)
             return
         unpack = partial(archive.unpack, origin.path)
         await self._storage.fill_container(pool, name, partial(unpack, archive.CONTAINER), size)

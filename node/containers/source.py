@@ -8,6 +8,7 @@ from pathlib import Path
 from lxdnode.node.containers.migrations.sink import ContainerSink
 from lxdnode.node.containers.records import Container, Snapshot
 from lxdnode.node.images.records import Remote
+from lxdnode.node.migration.messages import Subvolume
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,11 +66,13 @@ class SnapshotCopy(Origin):
 
 @dataclass(frozen=True, kw_only=True)
 class Archive(Origin):
-    """The plain tarball of a backup, with the snapshots in it. `backend`: whose streams it has, "" for files."""
+    """The plain tarball of a backup, with the snapshots in it. `backend`: whose streams it has, "" for files.
+    `inner`: the subvolumes in its volumes, which have streams of their own."""
 
     path: Path
     snapshots: tuple[Snapshot, ...]
     backend: str = ""
+    inner: tuple[Subvolume, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -83,10 +83,11 @@ class Header:
 
 class Subvolume(msgspec.Struct, frozen=True):
     """What one stream of btrfs is: the volume ("/") of a snapshot, or of the container (""), or what lies at another
-    `path` in it."""
+    `path` in it. Backups list their streams in the same way."""
 
-    path: str
+    path: str = "/"
     snapshot: str = ""
+    readonly: bool = False
 
 
 class _Subvolumes(msgspec.Struct):
@@ -183,6 +184,11 @@ def _snapshot(message: Any) -> Snapshot:
         expires_at=message.expiry_date,
         description=message.description,
     )
+
+
+def encode_subvolumes(subvolumes: list[Subvolume]) -> bytes:
+    """What says which streams of btrfs follow."""
+    return msgspec.json.encode(_Subvolumes(subvolumes))
 
 
 def decode_subvolumes(data: bytes) -> list[Subvolume]:

@@ -31,6 +31,7 @@ from lxdnode.node.migration.messages import (
     decode_subvolumes,
     decode_verdict,
     encode_header,
+    encode_subvolumes,
     encode_verdict,
 )
 from lxdnode.node.wire.sockets import CONTROL, Socket
@@ -56,6 +57,8 @@ _NO_SOCKET = "Got no CRIU socket type for live migration"
 Departing = Callable[[], AbstractAsyncContextManager[Path]]
 """Lets a container stand still for a block, and gives the directory with the state of its processes. They end after it,
 and go on when it fails."""
+Fits = Callable[[list[Subvolume]], bool]
+"""Whether a receiver can be told of these streams of btrfs."""
 Report = Callable[[str], None]
 """Takes the text of `fs_progress`."""
 
@@ -78,10 +81,12 @@ class Item:
 
 @dataclass(frozen=True)
 class Native:
-    """How a pool on btrfs sends. `opened` has the streams of the volumes for a block, each with its name for the
-    progress. `limit`: `rsync.bwlimit` of the pool, for a sink that takes files only."""
+    """How a pool on btrfs sends. `opened(fits)` has the streams for a block, each with what it is; subvolumes in a
+    volume have their own if their list `fits`. `name`: the container's. `limit`: `rsync.bwlimit` of the pool, for a
+    sink that takes files only."""
 
-    opened: Callable[[], AbstractAsyncContextManager[Sequence[tuple[str, AsyncGenerator[bytes, None]]]]]
+    opened: Callable[[Fits], AbstractAsyncContextManager[Sequence[tuple[Subvolume, AsyncGenerator[bytes, None]]]]]
+    name: str
     limit: str = ""
 
 
@@ -108,7 +113,8 @@ async def send(
     if header.criu is not None:
         last = items[-1]
         items = [*items[:-1], replace(last, still=partial(_written, last.path)), last]
-    await control.send(encode_header(replace(header, fs=BTRFS if native else RSYNC, features=features)))
+    offer = replace(header, fs=BTRFS, streams=LISTED) if native else replace(header, fs=RSYNC)
+    await control.send(encode_header(replace(offer, features=features)))
     answer = await _answer(control)
     if answer.refresh:
         wanted = {one.name for one in answer.snapshots}
@@ -158,6 +164,7 @@ class _Sender:
         self._sockets = sockets
         self._limit = limit
         self._features = answer.features & rsync.FEATURES
+        self._listed = answer.streams
         self._report = report
 
     async def send_all(self, items: Sequence[Item]) -> None:
@@ -168,13 +175,21 @@ class _Sender:
 
     async def send_streams(self, native: Native) -> None:
         """Sends volumes one after the other, as what they have in common wants it."""
-        async with self._telling(), native.opened() as streams:
-            for name, stream in streams:
+        async with self._telling(), native.opened(self._fits) as streams:
+            if "migration_header" in self._listed:
+                files = Files(await self._sockets.get(FILES), "subvolumes", self._report)
+                await files.send(encode_subvolumes([one for one, _stream in streams]))
+                await files.finish()
+            for one, stream in streams:
+                name = f"{native.name}/{one.snapshot}".rstrip("/")
                 files = Files(await self._sockets.get(FILES), name, self._report)
                 async with aclosing(stream):
                     async for block in stream:
                         await files.send(block)
                 await files.finish()
+
+    def _fits(self, subvolumes: list[Subvolume]) -> bool:
+        return self._listed >= LISTED and len(encode_subvolumes(subvolumes)) <= LARGEST
 
     async def send_running(self, items: Sequence[Item], departing: Departing, has_arrived: trio.Event) -> None:
         """The same, the last one with the processes that run on it."""
@@ -274,7 +289,7 @@ class Sink:
 
         await self.take("subvolumes", read)
         found = await trio.to_thread.run_sync(decode_subvolumes, bytes(text))
-        if [one for one in found if one.path == "/"] != volumes:
+        if [Subvolume("/", one.snapshot) for one in found if one.path == "/"] != volumes:
             raise NodeError("The other server sends other volumes than it said")
         return found
 

@@ -17,6 +17,7 @@ from lxdnode.node.containers.records import Container
 from lxdnode.node.errors import NodeError
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES
+from lxdnode.node.migration.messages import Subvolume
 from lxdnode.node.migration.session import Sink
 from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
@@ -209,10 +210,17 @@ class Storage(Pools):
             self.link(name, path)
 
     async def unpack_container(
-        self, pool: str, name: str, tarball: Path, backend: str, snapshots: Sequence[str], size: str = ""
+        self,
+        pool: str,
+        name: str,
+        tarball: Path,
+        backend: str,
+        snapshots: Sequence[str],
+        inner: Sequence[Subvolume],
+        size: str = "",
     ) -> None:
         """Makes the root volumes of a container and its snapshots of the streams in a tarball."""
-        await self.streams.unpack(pool, name, tarball, backend, snapshots, size)
+        await self.streams.unpack(pool, name, tarball, backend, snapshots, inner, size)
         self._link_all(pool, name)
 
     async def receive_from_member(self, cargo: Cargo, chunks: AsyncIterator[bytes], size: str = "") -> None:

@@ -9,6 +9,7 @@ import pytest
 from lxdnode.drivers.storage.btrfs import subvolumes
 from tests.harness.daemons import Cluster, unhurried, within
 from tests.harness.namespaces import run
+from tests.harness.nested import NESTED, nest, shape
 
 pytestmark = pytest.mark.slow
 LARGE, SMALL = 20 << 20, 1 << 20
@@ -112,6 +113,22 @@ def test_a_file_that_was_copied_since_does_not_travel(c1: Traveller) -> None:
     c1.files["copy"] = c1.files.pop("large")
     assert c1.move(2) < SMALL
     assert c1.move(3) < SMALL
+
+
+def test_subvolumes_in_a_container_move_along_and_only_their_change_travels(c1: Traveller) -> None:
+    def volume(member: int, name: str = "containers/c1") -> Path:
+        return c1.cluster[member].mounted / "storage-pools/fast" / name
+
+    nest(volume(2))
+    (volume(2) / "rootfs/a/large").write_bytes(large := os.urandom(LARGE))
+    c1.snapshot("s2")
+    assert 4 * LARGE < c1.move(3) < 5 * LARGE
+    for source, target in ((3, 2), (2, 3)):
+        (volume(source) / "rootfs/a/mark").write_text(str(source))
+        assert c1.move(target) < SMALL
+        assert shape(volume(target)) == shape(volume(target, "snapshots/c1/s2")) == NESTED
+        assert (volume(target) / "rootfs/a/mark").read_text() == str(source)
+        assert (volume(target) / "rootfs/a/large").read_bytes() == large
 
 
 def test_a_damaged_base_costs_only_time(c1: Traveller) -> None:

@@ -1,13 +1,14 @@
 """Containers between pools on btrfs of LXD 5.0.2 and lxd-node: they go as streams, and their snapshots share data."""
 
 import os
-import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.harness.daemons import PASSWORD, Daemon
-from tests.harness.lxd import Neighbours
+from tests.harness.lxd import Lxd, Neighbours
+from tests.harness.nested import NESTED, nest, shape
 
 pytestmark = pytest.mark.slow
 
@@ -71,23 +72,56 @@ def test_snapshots_share_their_data_on_the_other_server(
             server.lxc("delete", "--force", "c")
 
 
-def test_a_subvolume_in_a_container_comes_as_files(peers: dict[str, Daemon], neighbours: Neighbours) -> None:
+def volumes(server: Daemon, pool: str = "fast") -> tuple[Path, Path]:
+    """Those of the container `c` and of its snapshot `s`."""
+    if isinstance(server, Lxd):
+        top = Path(f"/proc/{server.inside()[0]}/root{server.directory}/storage-pools/{pool}")
+        return top / "containers/c", top / "containers-snapshots/c/s"
+    top = server.mounted / "storage-pools" / pool
+    return top / "containers/c", top / "snapshots/c/s"
+
+
+@pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
+@pytest.mark.parametrize("way", ["copy", "backup"])
+def test_subvolumes_in_a_container_stay_subvolumes(
+    peers: dict[str, Daemon], tmp_path: Path, source: str, target: str, way: str
+) -> None:
     """Such as those that a Docker makes inside."""
-    lxd, ours = neighbours.lxd, peers["lxd-node"]
-    lxd.lxc("init", "bb", "c", "--storage", "fast")
-    root = lxd.directory / "storage-pools/fast/containers/c/rootfs/root"
-    make = f"btrfs -q subvolume create {root}/in && mkdir {root}/in/a && btrfs -q subvolume create {root}/in/a/deep"
-    change = f"{make} && echo 1 > {root}/in/a/deep/file && chmod 750 {root}/in"
-    subprocess.run(["nsenter", "-t", str(lxd.inside()[0]), "--mount", "sh", "-ec", change], check=True)
-    lxd.lxc("snapshot", "c", "s")
+    here, there = peers[source], peers[target]
+    here.lxc("launch", "bb", "c", "--storage", "fast")
     try:
-        ours.lxc("copy", "lxd:c", "lxd-node:c", "--storage", "fast")
-        for _ in range(2):
-            ours.lxc("start", "c")
-            seen = ours.lxc("exec", "-T", "c", "--", "sh", "-c", "stat -c %a /root/in; cat /root/in/a/deep/file").stdout
-            assert seen == b"750\n1\n"
-            ours.lxc("stop", "--force", "c")
-            ours.lxc("restore", "c", "s")
+        here.lxc("snapshot", "c", "without")
+        nest(volumes(here)[0])
+        (volumes(here)[0] / "rootfs/a/large").write_bytes(LARGE)
+        here.lxc("snapshot", "c", "s")
+        here.lxc("stop", "--force", "c")
+        before = used(there)
+        if way == "copy":
+            peers["lxd-node"].lxc("copy", f"{source}:c", f"{target}:c", "--storage", "fast")
+        else:
+            here.lxc("export", "c", f"{tmp_path}/backup", "--optimized-storage", "--compression", "none")
+            there.lxc("import", f"{tmp_path}/backup")
+        assert [shape(volume) for volume in volumes(there)] == [NESTED, NESTED]
+        assert len(LARGE) < used(there) - before < 2 * len(LARGE)
+        if (target, way) == ("lxd", "copy"):  # LXD cannot change the owners in a read-only one that it has received.
+            there.lxc("config", "set", "c", "security.privileged", "true")
+        there.lxc("start", "c")
+        assert there.lxc("exec", "-T", "c", "--", "stat", "-c", "%u", "/a/x-y/b/file").stdout == b"0\n"
+        assert shape(volumes(there)[0]) == NESTED
+    finally:
+        for server in (here, there):
+            server.lxc("delete", "--force", "c", check=False)
+
+
+def test_subvolumes_in_a_backup_become_directories_on_another_driver(peers: dict[str, Daemon], tmp_path: Path) -> None:
+    lxd, ours = peers["lxd"], peers["lxd-node"]
+    lxd.lxc("init", "bb", "c", "--storage", "fast")
+    try:
+        nest(volumes(lxd)[0])
+        lxd.lxc("snapshot", "c", "s")
+        lxd.lxc("export", "c", f"{tmp_path}/backup", "--optimized-storage")
+        ours.lxc("import", f"{tmp_path}/backup", "--storage", "default")
+        assert [shape(volume) for volume in volumes(ours, "default")] == [dict.fromkeys(NESTED, "directory")] * 2
     finally:
         for server in (lxd, ours):
-            server.lxc("delete", "--force", "c")
+            server.lxc("delete", "--force", "c", check=False)

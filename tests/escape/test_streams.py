@@ -38,8 +38,8 @@ def pool(server: Daemon, request: pytest.FixtureRequest) -> Iterator[str]:
     server.delete("/1.0/storage-pools/fast")
 
 
-def backup(stream: bytes, **snapshots: bytes) -> bytes:
-    """An optimized backup of a container `thief`, with the streams of its snapshots by their names."""
+def backup(stream: bytes, more: Sequence[tuple[str, bytes]] = (), **snapshots: bytes) -> bytes:
+    """An optimized backup of a container `thief`, with the streams of its snapshots by name, and `more` files."""
     index = {"name": "thief", "pool": "fast", "backend": "btrfs", "optimized": True, "snapshots": list(snapshots)}
     devices = {"root": {"type": "disk", "path": "/", "pool": "fast"}}
     container = {"name": "thief", "profiles": ["default"], "devices": devices}
@@ -49,6 +49,7 @@ def backup(stream: bytes, **snapshots: bytes) -> bytes:
         for name, data in (
             ("index.yaml", json.dumps(index | {"config": description}).encode()),
             ("container.bin", stream),
+            *more,
             *((f"snapshots/{name}.bin", data) for name, data in snapshots.items()),
         ):
             entry = tarfile.TarInfo(f"backup/{name}")

@@ -16,7 +16,7 @@ from lxdnode.drivers.config import filled, parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import disks, tree
 from lxdnode.drivers.storage.base import Capabilities, Driver, Sender, Still, Volume, close_pool
-from lxdnode.drivers.storage.btrfs import disk, places, quotas, subvolumes
+from lxdnode.drivers.storage.btrfs import disk, nesting, places, quotas, subvolumes
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.drivers.undo import Undo
 
@@ -141,7 +141,11 @@ class Btrfs(Dir, Sender):
 
     async def _remove(self, path: Path) -> None:
         if subvolumes.is_subvolume(path):
-            await trio.to_thread.run_sync(subvolumes.delete, path)
+            try:
+                await trio.to_thread.run_sync(subvolumes.delete, path)
+            except DriverError:  # The kernel wants room by the limit even to remove a subvolume that lies in it.
+                await quotas.limit(path, 0)
+                await trio.to_thread.run_sync(subvolumes.delete, path)
             if _is_nearly_full(path.parent):
                 await _reclaim(path.parent)
         else:
@@ -150,19 +154,15 @@ class Btrfs(Dir, Sender):
     async def copy_volume(
         self, source: Volume, target: Volume, *, origin: Driver | None = None, still: Still | None = None
     ) -> Path:
-        if origin is None or origin.mount_point == self.mount_point:
+        if origin is None or origin.mount_point == self.mount_point or self._is_beside(origin):
             async with still() if still else nullcontext():
-                if await self._snapshot(self.path(source), self._make_way(target)):
+                if await self._snapshot((origin or self).path(source), self._make_way(target)):
                     return self.path(target)
         return await super().copy_volume(source, target, origin=origin, still=still)
 
     async def _snapshot(self, source: Path, target: Path) -> bool:
-        """Whether the kernel could copy all at once. It leaves out subvolumes that a container has made in its own:
-        those are copied file by file."""
-        if not subvolumes.is_subvolume(source) or subvolumes.has_others(source):
-            return False
-        await trio.to_thread.run_sync(subvolumes.snapshot, source, target)
-        return True
+        """Whether the kernel could copy all: see `nesting.snapshot`."""
+        return subvolumes.is_subvolume(source) and await trio.to_thread.run_sync(nesting.snapshot, source, target)
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
         path = self.path(volume)
@@ -179,9 +179,14 @@ class Btrfs(Dir, Sender):
         await self._remove(before)
         await tree.sync_names(path.parent)
 
+    def _is_beside(self, other: Driver) -> bool:
+        """Whether another pool has its subvolumes in the same file system."""
+        own = subvolumes.file_system(self.mount_point)
+        return isinstance(other, Btrfs) and subvolumes.file_system(other.mount_point) == own
+
     def _gains_by_streams(self, origin: Driver) -> bool:
-        """Within one file system, files that are copied share their data with the original."""
-        return subvolumes.file_system(origin.mount_point) != subvolumes.file_system(self.mount_point)
+        """Within one file system, a copy shares its data with the original."""
+        return not self._is_beside(origin)
 
     async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
         async with places.made(self) as place, aclosing(place.send(volumes)) as blocks:

@@ -4,8 +4,11 @@ with optimized storage.
 Owns how a subvolume becomes a stream, and a stream a subvolume. Whoever made one chose what it says: the tool sees
 nothing of the file system but the place that it fills."""
 
+import json
+import struct
 import subprocess
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing
 from pathlib import Path
 
 import trio
@@ -15,10 +18,12 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import stream
 from lxdnode.drivers.storage.base import is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
+from lxdnode.drivers.storage.btrfs.nesting import Inner, Layout
 
 _RECEIVE = 'ulimit -v "$0" && exec btrfs receive --quiet "/place/$1"'
 _UNPACK = 'ulimit -v "$2" && tar --no-unquote -xOf /archive "$0" | btrfs receive --quiet "/place/$1"'
-_JOIN = 'mkdir -p "/volume/$0" && exec cp -dR --preserve=all --reflink=auto /inner/. "/volume/$0/"'
+_ANNOUNCEMENT, _MARK = struct.Struct("<13sI"), b"inner-volumes"
+"""What stands before a layout, with its length. A stream of btrfs begins with as many bytes: a word and its version."""
 _IOCTLS = (0x5000940E, 0x50009417, 0x80089419, 0x4008941A, 0xC0C89425, 0xD0009411, 0xD0009412)
 """What `btrfs receive` asks of the kernel: SUBVOL_CREATE, SNAP_CREATE_V2, SUBVOL_GETFLAGS, SUBVOL_SETFLAGS,
 SET_RECEIVED_SUBVOL, and TREE_SEARCH and INO_LOOKUP to find a base."""
@@ -46,14 +51,36 @@ def _sending(path: Path, base: Path | None) -> list[str | Path]:
     return ["btrfs", "send", "--quiet", *(("-p", base) if base else ()), path]
 
 
-async def receive(chunks: AsyncIterator[bytes], place: Path, folder: str, count: int) -> list[Path]:
-    """As `take`, for so many streams that follow each other, of subvolumes that are named by numbers from 0 on; returns
-    where they are in `place`."""
-    await take(chunks, place, folder)
+def announce(layout: Layout) -> bytes:
+    """What goes before the streams of volumes in which subvolumes lay, for `receive`."""
+    text = json.dumps(layout).encode()
+    return _ANNOUNCEMENT.pack(_MARK, len(text)) + text
+
+
+async def receive(chunks: AsyncIterator[bytes], place: Path, folder: str, count: int) -> tuple[list[Path], Layout]:
+    """As `take`, for the streams of so many volumes of a trusted host, which follow each other and are named by numbers
+    from 0 on. Returns where they are in `place`, and what was announced, if anything."""
+    first, layout = await _read(chunks, b"", _ANNOUNCEMENT.size), []
+    if first.startswith(_MARK):
+        end = _ANNOUNCEMENT.size + int.from_bytes(first[len(_MARK) : _ANNOUNCEMENT.size], "little")
+        first = await _read(chunks, first, end)
+        if len(first) < end:
+            raise DriverError("The list of the subvolumes that come broke off")
+        layout = [[Inner(*one) for one in inner] for inner in json.loads(first[_ANNOUNCEMENT.size : end])]
+        first = first[end:]
+    async with aclosing(stream.joined(first, chunks)) as whole:
+        await take(whole, place, folder)
     paths = [Path(folder, str(number)) for number in range(count)]
     if not await trio.to_thread.run_sync(lambda: all(_is_whole(place / path) for path in paths)):
         raise DriverError("Something else has come than the volumes that were asked for")
-    return paths
+    return paths, layout
+
+
+async def _read(chunks: AsyncIterator[bytes], read: bytes, size: int) -> bytes:
+    """What was read before, and more until there are so many bytes or all."""
+    while len(read) < size and (chunk := await anext(chunks, None)) is not None:
+        read += chunk
+    return read
 
 
 async def take(chunks: AsyncIterator[bytes], place: Path, folder: str) -> None:
@@ -66,11 +93,6 @@ async def take(chunks: AsyncIterator[bytes], place: Path, folder: str) -> None:
         *words, name=f"receiving {place}", writes={"/place": place}, stdin=subprocess.PIPE, ioctls=_IOCTLS
     ) as process:
         await stream.feed(process, chunks)
-
-
-async def join(inner: Path, volume: Path, place: str) -> None:
-    """Puts back what a subvolume had that lay in a volume at `place`, as files of the volume. DriverError."""
-    await jail.run("bash", "-c", _JOIN, place, reads={"/inner": inner}, writes={"/volume": volume})
 
 
 async def unpack(archive: Path, members: Sequence[str], place: Path) -> list[Path]:

@@ -105,12 +105,12 @@ class Backups:
                 pool, names = found.container.pool, [one.name for one in snapshots]
                 saving = self._storage.streams.saving(pool, found.name, names, pause(live), description)
                 save = await stack.enter_async_context(saving)
-            targets = archive.streams_of(names)
             await trio.Path(stage / archive.SNAPSHOTS).mkdir(mode=0o700, parents=True)
-            await save([stage / target for target in targets])
+            saved = await save(stage)
         texts = {archive.INDEX: index}
         if self._storage.driver(pool).capabilities.subvolumes:
-            texts[archive.HEADER] = backup_format.write_header(names)
+            texts[archive.HEADER] = backup_format.write_header(saved)
+        targets = [archive.stream_of(one.snapshot, one.path) for one in saved]
         await archive.pack_streams(self.path(id), stage, targets, texts, compressor)
 
     def _snapshots(self, found: Expanded, container_only: bool) -> list[Snapshot]:

@@ -15,6 +15,7 @@ from lxdnode.node.calendar import moment
 from lxdnode.node.containers.records import Devices, Expanded, Snapshot
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import Invalid
+from lxdnode.node.migration.messages import Subvolume
 from lxdnode.node.storage.records import Pool
 from lxdnode.node.store.documents import View
 
@@ -72,18 +73,14 @@ class Index(msgspec.Struct):
     config: Description | None = None
 
 
-class _Subvolume(msgspec.Struct):
-    path: str = "/"
-
-
 class _Header(msgspec.Struct):
-    subvolumes: list[_Subvolume] = []
+    subvolumes: list[Subvolume] = []
 
 
-def read_subvolumes(text: bytes) -> list[str]:
+def read_subvolumes(text: bytes) -> tuple[Subvolume, ...]:
     """The subvolumes within volumes that `optimized_header.yaml` names. Invalid for what is none."""
     header = _decode(text or b"{}", _Header, "optimized_header.yaml")
-    return sorted({one.path for one in header.subvolumes} - {"/"})
+    return tuple(one for one in header.subvolumes if one.path != "/")
 
 
 def read_index(text: bytes) -> Index:
@@ -139,10 +136,9 @@ def write(
     return _encode(index), _encode(description)
 
 
-def write_header(snapshots: list[str]) -> bytes:
+def write_header(subvolumes: list[Subvolume]) -> bytes:
     """The text of optimized_header.yaml: which subvolume each stream is."""
-    found = [{"path": "/", "snapshot": name, "readonly": name != "", "uuid": ""} for name in (*snapshots, "")]
-    return _encode({"subvolumes": found})
+    return _encode({"subvolumes": [msgspec.structs.asdict(one) | {"uuid": ""} for one in subvolumes]})
 
 
 def _encode(document: dict[str, Any]) -> bytes:

@@ -25,6 +25,7 @@ from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.records import Devices, Snapshot, overlay
 from lxdnode.node.containers.source import Archive
 from lxdnode.node.errors import Invalid, NodeError, NotFound
+from lxdnode.node.migration.messages import Subvolume
 from lxdnode.node.node import Node
 from lxdnode.node.profiles.records import KIND, PROFILES
 from lxdnode.node.storage.records import POOLS
@@ -101,8 +102,7 @@ async def restore(node: Node, containers: Lifecycle, tarball: Tarball, operation
     """Makes the container of a tarball again, with its snapshots, stopped. NodeError with LXD's words."""
     try:
         view, index = node.store.view(), tarball.index
-        if index.optimized:
-            await _check_streams(tarball)
+        inner = await _read_streams(tarball) if index.optimized else ()
         saved, snapshots = await _read(tarball)
         if not wish.trusted:
             rights.check_backup(view, index, [saved, *snapshots])
@@ -114,24 +114,21 @@ async def restore(node: Node, containers: Lifecycle, tarball: Tarball, operation
             container = replace(container, devices=_moved(view, container, view.named(POOLS, wish.pool)[1].name))
         plain = await archive.inflate(tarball.path, tarball.plain)
         records = tuple(snapshot(view, one) for one in snapshots)
-        origin = Archive(path=plain, snapshots=records, backend=index.backend if index.optimized else "")
+        origin = Archive(path=plain, snapshots=records, backend=index.backend if index.optimized else "", inner=inner)
         await containers.create(str(uuid.uuid4()), container, origin, operation, author)
     finally:
         tarball.discard()
 
 
-async def _check_streams(tarball: Tarball) -> None:
-    """NodeError for streams that would not become the whole container."""
-    text = await archive.read(tarball.path, archive.HEADER) or b""
-    backend = tarball.index.backend
-    found = "" if backend in (BACKEND, Zfs.name) else f'streams of the storage driver "{backend}"'
-    if more := await trio.to_thread.run_sync(backup_format.read_subvolumes, text):
-        found = f"subvolumes of btrfs in the container ({', '.join(more)})"
-    if found:
+async def _read_streams(tarball: Tarball) -> tuple[Subvolume, ...]:
+    """The subvolumes that lie in its volumes. NodeError for streams that are not read here."""
+    if tarball.index.backend not in (BACKEND, Zfs.name):
         raise NodeError(
-            f"The backup of {tarball.index.name} has {found}, which are not read here: export the container again "
-            "without --optimized-storage"
+            f'The backup of {tarball.index.name} has streams of the storage driver "{tarball.index.backend}", which '
+            "are not read here: export the container again without --optimized-storage"
         )
+    text = await archive.read(tarball.path, archive.HEADER) or b""
+    return await trio.to_thread.run_sync(backup_format.read_subvolumes, text)
 
 
 async def _read(tarball: Tarball) -> tuple[Saved, list[Saved]]:

@@ -30,10 +30,11 @@ from lxdnode.node.containers.snapshots.pauses import pause
 from lxdnode.node.containers.source import Migration
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.migration import messages
-from lxdnode.node.migration.messages import LIVE, STATELESS, Header
+from lxdnode.node.migration.messages import LIVE, STATELESS, Header, Subvolume
 from lxdnode.node.migration.session import (
     LIVE_NAMES,
     NAMES,
+    Fits,
     Item,
     Named,
     Native,
@@ -167,15 +168,14 @@ class Migrations:
             return None
         names = [one.name for one in _snapshots(view, id, "", container_only)]
         opened = partial(self._streams, container, names, pause(self._containers.runner.live(id)))
-        return Native(opened, self._storage.driver(container.pool).config.get("rsync.bwlimit", ""))
+        return Native(opened, container.name, self._storage.driver(container.pool).config.get("rsync.bwlimit", ""))
 
     @asynccontextmanager
     async def _streams(
-        self, container: Container, snapshots: list[str], still: Still | None
-    ) -> AsyncIterator[list[tuple[str, AsyncGenerator[bytes, None]]]]:
-        names = [*(f"{container.name}/{one}" for one in snapshots), container.name]
-        async with self._storage.streams.sealed(container.pool, container.name, snapshots, still) as found:
-            yield [(name, btrfs.send(path, base)) for name, (path, base) in zip(names, found, strict=True)]
+        self, container: Container, snapshots: list[str], still: Still | None, fits: Fits
+    ) -> AsyncIterator[list[tuple[Subvolume, AsyncGenerator[bytes, None]]]]:
+        async with self._storage.streams.sealed(container.pool, container.name, snapshots, fits, still) as found:
+            yield [(one, btrfs.send(path, base)) for one, path, base in found]
 
     @asynccontextmanager
     async def _items(self, view: View, id: str, snapshot: str, container_only: bool) -> AsyncIterator[list[Item]]:

@@ -124,11 +124,11 @@ class Moves(Receiving):
         async with self._storage.mounted(container.pool, container.name) as volume:
             await passes.send(volume, socket, is_last=is_last)
 
-    def volumes(self, id: str, move: str, last: str) -> AsyncIterator[bytes]:
+    def volumes(self, id: str, move: str, last: str, nested: bool) -> AsyncIterator[bytes]:
         """The volumes of a container that moves away, and of its snapshots, as btrfs and ZFS have them at once.
-        `move`, `last`: see `Cargo`."""
+        `move`, `last`, `nested`: see `Cargo`."""
         container = self._leaving(id)
-        cargo = Cargo(id, container.pool, container.name, self._data.snapshots(id), move, last)
+        cargo = Cargo(id, container.pool, container.name, self._data.snapshots(id), move, last, nested)
         return self._storage.streams.send(cargo)
 
     def _leaving(self, id: str) -> Container:

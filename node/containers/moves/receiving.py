@@ -208,7 +208,7 @@ class Receiving(Endings):
 
     async def _fetch_since(self, last: str, member: int, cargo: Cargo, size: str) -> bool:
         cargo = replace(cargo, move=uuid.uuid4().hex, last=last)
-        url = f"/internal/containers/{cargo.id}/volumes?move={cargo.move}&last={last}"
+        url = f"/internal/containers/{cargo.id}/volumes?move={cargo.move}&last={last}&nested=1"
         async with self._node.peers.exchange(member, "GET", url) as exchange:
             if exchange.status == 404:
                 return False

@@ -1,0 +1,162 @@
+"""Subvolumes that lie in a volume on btrfs stay subvolumes, with their flag, and count towards its size."""
+
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import trio
+
+from lxdnode.drivers.host.idmap import Range
+from lxdnode.drivers.host.shift import shift
+from lxdnode.drivers.storage.base import Kind, Volume
+from lxdnode.drivers.storage.btrfs import disk, nesting, places, quotas, subvolumes
+from lxdnode.drivers.storage.btrfs.driver import Btrfs
+from tests.harness.block import mounted_btrfs
+from tests.harness.nested import NESTED, nest, shape
+
+C1, C2 = Volume(Kind.CONTAINER, "c1"), Volume(Kind.CONTAINER, "c2")
+OLD = Volume(Kind.SNAPSHOT, "c1/old")
+
+
+async def _pool(state: Path, name: str, **config: str) -> Btrfs:
+    return Btrfs(state, name, await Btrfs(state, name, config or {"size": "512MiB"}).create())
+
+
+@pytest.fixture
+async def pool(tmp_path: Path) -> AsyncIterator[Btrfs]:
+    """With the volume `C1`, in which subvolumes lie."""
+    made = await _pool(tmp_path, "p1")
+    try:
+        (await made.create_volume(C1) / "rootfs").mkdir()
+        nest(made.path(C1))
+        yield made
+    finally:
+        with trio.CancelScope(shield=True):
+            await made.delete()
+
+
+async def test_they_stay_in_snapshots_copies_and_restores(pool: Btrfs) -> None:
+    os.utime(pool.path(C1) / "rootfs", (5, 5))
+    await pool.copy_volume(C1, OLD)
+    (pool.path(C1) / "rootfs/a/file").write_text("later")
+    subvolumes.delete(pool.path(C1) / "rootfs/a/x-y/b")
+    await pool.restore_volume(OLD, C1)
+    await pool.copy_volume(C1, C2)
+    for volume in (OLD, C1, C2):
+        assert shape(pool.path(volume)) == NESTED
+        assert (pool.path(volume) / "rootfs").stat().st_mtime == 5
+
+
+async def test_they_stay_in_another_pool_of_the_same_file_system(tmp_path: Path) -> None:
+    with mounted_btrfs(tmp_path) as top:
+        one, other = [await _pool(top / "state", name, source=str(top / name)) for name in ("p1", "p2")]
+        try:
+            (await one.create_volume(C1) / "rootfs").mkdir()
+            nest(one.path(C1))
+            await other.copy_volumes([C1], [C2], origin=one)
+            assert shape(other.path(C2)) == NESTED
+        finally:
+            await one.delete()
+            await other.delete()
+
+
+async def test_too_many_become_directories(pool: Btrfs, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(nesting, "MOST", len(NESTED) - 1)
+    assert shape(await pool.copy_volume(C1, C2)) == dict.fromkeys(NESTED, "directory")
+
+
+async def test_one_that_lies_too_deep_leaves_no_half_snapshot(pool: Btrfs) -> None:
+    script = "for i in $(seq 25); do mkdir $0; cd -P $0; done; btrfs -q subvolume create deep || true"
+    await trio.run_process(["bash", "-ec", script, "x" * 160], cwd=pool.path(C1))
+    assert len(nesting.numbers(pool.path(C1))) == len(NESTED) + 1
+    assert not nesting.snapshot(pool.path(C1), pool.path(C2))
+    assert not await pool.has_volume(C2)
+
+
+async def test_a_link_that_takes_the_place_of_a_directory_leads_nowhere(
+    pool: Btrfs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It comes after the subvolumes were listed, and before the snapshot."""
+    victim, real = await pool.create_volume(Volume(Kind.CUSTOM, "victim")), subvolumes.snapshot
+    (victim / "a").mkdir()
+
+    def exchange(source: Path, target: Path) -> None:
+        (source / "rootfs").rename(source / "moved")
+        (source / "rootfs").symlink_to(victim)
+        real(source, target)
+
+    monkeypatch.setattr(subvolumes, "snapshot", exchange)
+    copy = await pool.copy_volume(C1, C2)
+    assert (copy / "moved/a/file").read_text() == "rootfs/a"
+    assert not subvolumes.has_others(victim) and list(victim.rglob("*")) == [victim / "a"]
+
+
+async def test_they_count_towards_the_size_until_it_is_lifted(pool: Btrfs) -> None:
+    (pool.path(C1) / "rootfs/a/before").write_bytes(os.urandom(10 << 20))
+    copy = await pool.copy_volume(C1, C2)
+    for _again in range(2):
+        await pool.set_quota(C2, 20 << 20)
+    assert 10 << 20 < (await pool.usage(C2) or 0) < 12 << 20
+    with pytest.raises(OSError, match="quota exceeded"):
+        (copy / "rootfs/a/x-y/b/c/more").write_bytes(os.urandom(15 << 20))
+    await pool.set_quota(C2, 0)
+    (copy / "rootfs/a/x-y/b/c/more").write_bytes(os.urandom(30 << 20))
+
+
+async def test_a_volume_beyond_its_size_is_restored_and_removed(pool: Btrfs) -> None:
+    """The kernel wants room by the limit even to remove a subvolume, or to make it writable."""
+    (pool.path(C1) / "rootfs/a/large").write_bytes(os.urandom(10 << 20))
+    await pool.set_quota(C1, 5 << 20)
+    await pool.copy_volume(C1, OLD)
+    await pool.restore_volume(OLD, C1)
+    await pool.set_quota(C1, 5 << 20)
+    assert shape(pool.path(C1)) == shape(pool.path(OLD)) == NESTED
+    await pool.delete_volumes([OLD, C1])
+    assert nesting.numbers(pool.mount_point) == []
+
+
+async def test_a_group_goes_after_its_volume(pool: Btrfs) -> None:
+    groups = disk.KNOWN / subvolumes.file_system(pool.mount_point) / "qgroups"
+    await pool.set_quota(C1, 20 << 20)
+    await trio.run_process(["btrfs", "qgroup", "create", "1/100", pool.mount_point])
+    quotas.tidy(pool.mount_point)
+    assert len(list(groups.glob("1_*"))) == 2
+    await pool.delete_volume(C1)
+    subvolumes.sync(pool.mount_point)
+    await trio.run_process(["btrfs", "-q", "subvolume", "sync", "-s", "1", pool.mount_point])
+    subvolumes.sync(pool.mount_point)
+    quotas.tidy(pool.mount_point)
+    assert [one.name for one in groups.glob("1_*")] == ["1_100"]
+
+
+async def test_files_with_the_same_number_in_two_of_them_get_their_owners(pool: Btrfs) -> None:
+    top = await pool.create_volume(C2)
+    for name in "ab":
+        subvolumes.create(top / name)
+        (top / name / "file").touch()
+        (top / name / "link").hardlink_to(top / name / "file")
+    shift(top, (), Range(500_000, 65_536).whole())
+    assert [(top / name / "file").stat().st_uid for name in "ab"] == [500_000, 500_000]
+
+
+@pytest.mark.parametrize("flat", [False, True], ids=["this version", "an older version"])
+async def test_they_go_as_streams_to_who_takes_them(pool: Btrfs, tmp_path: Path, flat: bool) -> None:
+    await pool.copy_volume(C1, OLD)
+    subvolumes.create(pool.path(C1) / os.fsdecode(b"rootfs/no\xff\ntext"))
+    other = await _pool(tmp_path, "p2")
+    try:
+        async with places.made(pool) as place:
+            sent = b"".join([block async for block in place.send([OLD, C1], flat=flat)])
+        assert sent.startswith(b"btrfs-stream") == flat
+        await other.receive([OLD, C1], _in_pieces(sent))
+        for volume in (OLD, C1):
+            assert shape(other.path(volume)) == (dict.fromkeys(NESTED, "directory") if flat else NESTED)
+        assert len(nesting.numbers(other.mount_point)) == (2 if flat else 9)
+    finally:
+        await other.delete()
+
+
+async def _in_pieces(data: bytes) -> AsyncIterator[bytes]:
+    for start in range(0, len(data), 7):
+        yield data[start : start + 7]
