@@ -89,16 +89,17 @@ async def copy(source: Path, target: Path, *, limit: str = "") -> None:
 
 async def restore(source: Path, target: Path, *, limit: str = "") -> None:
     """As `copy`, for a `target` that a container has had. It is on the disk afterwards."""
-    await trio.to_thread.run_sync(subvolumes.delete_below, target)  # No tool for files removes read-only ones.
-    await drop_links(target)
+    await prepare_refill(target)
     await copy(source, target, limit=limit)
     await sync(target)
 
 
-async def drop_links(path: Path) -> None:
-    """Leaves one name to each file in a tree that rsync is to fill again. rsync makes hard links, but never parts them:
-    two files with the same content would stay one, with one owner and mode. What lies too deep for rsync to delete
-    it goes as well."""
+async def prepare_refill(path: Path) -> None:
+    """Removes from a tree what rsync, which is to fill it again, cannot put right.
+
+    All but one name of each file: rsync makes hard links, but never parts them. What lies too deep for it to delete.
+    Subvolumes: no tool for files changes read-only ones."""
+    await trio.to_thread.run_sync(subvolumes.delete_below, path)
     unfit = ("(", "!", "-type", "d", "-links", "+1", "-o", "-path", _LONG, ")")
     await jail.run("find", "/tree", "-xdev", *unfit, "-delete", writes={"/tree": path})
 

@@ -98,7 +98,7 @@ async def _fill(
 
     async def take(label: str) -> None:
         async with driver.mounted(volume) as path:
-            await tree.drop_links(path)
+            await tree.prepare_refill(path)
             with interruptible():
                 await sink.fill(path, label)
             await tree.sync(path)
