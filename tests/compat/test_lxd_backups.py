@@ -1,6 +1,7 @@
 """Backups between LXD 5.0.2 and lxd-node, both ways, by the real client."""
 
 import os
+import subprocess
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -36,7 +37,7 @@ def test_an_export_of_one_is_imported_by_the_other(
     if "security.privileged" in CONFIGS[kind] and target == "lxd-node":
         assert b"backups.trusted" in other.lxc("import", f"{tmp_path}/backup", check=False).stderr
         other.lxc("config", "set", "backups.trusted", "true")
-    other.lxc("import", f"{tmp_path}/backup")
+    other.lxc("import", _for(other, tmp_path / "backup"))
     assert CONFIGS[kind].items() <= other.get(_url(other, name))["config"].items()
     assert _mark(other, name) == (b"second", "1000", "5")
     other.lxc("restore", name, "before")
@@ -45,8 +46,19 @@ def test_an_export_of_one_is_imported_by_the_other(
     other.lxc("export", name, f"{tmp_path}/back")
     other.lxc("delete", name)
     if source == "lxd":  # What was never used has a time in the year 1 there.
-        one.lxc("import", f"{tmp_path}/back")
+        one.lxc("import", _for(one, tmp_path / "back"))
         one.lxc("delete", name)
+
+
+def _for(reader: Daemon, backup: Path) -> str:
+    """The file that a server is given. LXD 5.0.2 reads a compressed one several times by one descriptor, and begins
+    again while the last decompressor is still being fed. Now and then the next one misses bytes, and LXD waits for
+    ever. So it gets the plain form."""
+    if not isinstance(reader, Lxd):
+        return str(backup)
+    plain = backup.with_suffix(".tar")
+    subprocess.run(["zstd", "--decompress", "--quiet", backup, "-o", plain], check=True)  # It reads gzip as well.
+    return str(plain)
 
 
 def _pass_moments(server: Daemon, name: str, mark: Path) -> None:
@@ -120,7 +132,7 @@ def test_an_optimized_export_has_streams_that_both_read(
         streams = [name for name in tarball.getnames() if name.endswith(".bin")]
         assert streams == ["backup/snapshots/s0.bin", "backup/snapshots/s1.bin", "backup/container.bin"]
 
-    other.lxc("import", f"{tmp_path}/backup")
+    other.lxc("import", _for(other, tmp_path / "backup"))
     assert _mark(other, "sent") == (b"2", "1000", "5")
     for moment in (0, 1):
         other.lxc("restore", "sent", f"s{moment}")
@@ -153,7 +165,7 @@ def test_streams_of_zfs_come_from_lxd_and_go_back(peers: dict[str, Daemon], tank
     server.lxc("stop", "--force", "sent")
     with tarfile.open(tmp_path / "ours") as tarball:
         assert tarball.getmember("backup/container.bin").size < tarball.getmember("backup/snapshots/s0.bin").size / 2
-    lxd.lxc("import", f"{tmp_path}/ours")
+    lxd.lxc("import", _for(lxd, tmp_path / "ours"))
     for one in (server, lxd):
         assert _mark(one, "sent") == (b"2", "1000", "5")
         for moment in (1, 0):
