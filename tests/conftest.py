@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import sys
 import tempfile
 from pathlib import Path
 
@@ -13,6 +14,9 @@ IDS = "root:100000:1000000000\n"
 """What /etc/subuid and /etc/subgid grant to root. Tests name ids of this range; which one a fresh machine has depends
 on the order in which packages were installed."""
 _CLONE_NEWNS = 0x20000
+
+# The CRIU of the tests lies beside Python (scripts/environment), also for who calls pytest by its path.
+os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:

@@ -19,7 +19,7 @@ from trio_websocket import ConnectionClosed, wrap_client_stream
 from lxdnode.drivers.host.idmap import Entry, IdMap
 from lxdnode.node.migration.messages import BTRFS, Header, Snapshot, decode_header, encode_header
 from tests.escape.conftest import Guest, Outside
-from tests.harness.counter import can
+from tests.harness.counter import CAN, can
 from tests.harness.daemons import ApiError, Daemon
 
 pytestmark = pytest.mark.slow
@@ -158,7 +158,7 @@ def arrive(
 ) -> None:
     """Sends a container `thief` as another server would, asked for with its processes; ApiError when it does not come.
     `listed`: the first stream says which the others are. `idmap`: by which its files are said to be shifted."""
-    source = {"type": "migration", "mode": "push", "live": True}
+    source = {"type": "migration", "mode": "push", "live": CAN}
     devices = {"root": {"type": "disk", "path": "/", "pool": "fast"}}
     wanted = {"name": "thief", "architecture": "x86_64", "source": source, "devices": devices}
     made = json.loads(server.request("POST", "/1.0/containers", wanted)[2])["metadata"]
