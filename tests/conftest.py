@@ -2,8 +2,10 @@
 
 import ctypes
 import os
+import shutil
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -36,3 +38,13 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         Path(file.name).chmod(0o644)
         for name in ("subuid", "subgid"):
             run("mount", "--bind", file.name, f"/etc/{name}")
+
+
+@pytest.fixture(scope="module")
+def directory() -> Iterator[Path]:
+    """A state directory with a short path (sockets allow 108 bytes) that the root users of containers may enter.
+    They may not enter `tmp_path`: each pytest that starts on this machine closes what lies above it again."""
+    path = Path(tempfile.mkdtemp(prefix="lxdn-", dir="/tmp"))
+    path.chmod(0o711)
+    yield path
+    shutil.rmtree(path, ignore_errors=True)

@@ -3,8 +3,6 @@
 A module shares one server or cluster, since making one takes seconds; each test names what it makes after itself."""
 
 import os
-import shutil
-import tempfile
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -48,15 +46,6 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
         for member in clusters or [one for one in fixtures if isinstance(one, Daemon)]:
             report.sections.append((f"log of {member.name}", member.output()[-_LAST_WORDS:]))
     return report
-
-
-@pytest.fixture(scope="module")
-def directory() -> Iterator[Path]:
-    """A state directory with a short path (sockets allow 108 bytes) that the root users of containers may enter."""
-    path = Path(tempfile.mkdtemp(prefix="lxdn-", dir="/tmp"))
-    path.chmod(0o711)
-    yield path
-    shutil.rmtree(path, ignore_errors=True)
 
 
 @pytest.fixture(scope="module")

@@ -256,11 +256,8 @@ def test_a_socket_file_has_the_owner_and_mode_that_it_is_given(box: Box, tmp_pat
 
 
 @pytest.mark.extension("unix_priv_drop")
-def test_the_process_gives_up_its_rights(box: Box, tmp_path: Path) -> None:
-    tmp_path.chmod(0o755)
-    for parent in tmp_path.parents[:-2]:
-        parent.chmod(parent.stat().st_mode | 0o111)
-    target = f"unix:{tmp_path}/s"
+def test_the_process_gives_up_its_rights(box: Box, directory: Path) -> None:
+    target = f"unix:{directory}/socket"
     with serve(box.outside, target):
         box.plug("tcp:127.0.0.1:8080", target, bind="container", security_uid="1000", security_gid="1000")
         assert talk(box.inside, "tcp:127.0.0.1:8080", "x") == f"{target}<1000> x"

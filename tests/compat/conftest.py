@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -11,14 +12,11 @@ from tests.harness.lxd import Neighbours, find_lxd
 
 
 @pytest.fixture(scope="module")
-def neighbours(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Neighbours]:
+def neighbours(directory: Path) -> Iterator[Neighbours]:
     """Both on one switch, each with a pool and a root disk in the default profile."""
     if find_lxd() is None:
         pytest.skip("no lxd on this host")
-    folder = tmp_path_factory.mktemp("peers")
-    for path in (folder, *folder.parents[:2]):
-        path.chmod(0o711)
-    made = Neighbours(folder, f"lx{os.getpid():x}", "10.97.0")
+    made = Neighbours(directory, f"lx{os.getpid():x}", "10.97.0")
     try:
         yield made.start()
     finally:

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import cluster, cluster_fingerprint, directory, fingerprint, image, server
+from tests.cluster.conftest import cluster, cluster_fingerprint, fingerprint, image, server
 from tests.cluster.test_migration import pair
 from tests.harness.daemons import Daemon
 
-__all__ = ["cluster", "cluster_fingerprint", "directory", "fingerprint", "image", "pair", "server"]
+__all__ = ["cluster", "cluster_fingerprint", "fingerprint", "image", "pair", "server"]
 
 
 class Outside:

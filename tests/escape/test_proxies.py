@@ -80,11 +80,11 @@ async def test_it_enters_no_process_that_got_the_number_of_an_init(tmp_path: Pat
     assert not forward.file.exists()
 
 
-def test_a_link_in_the_container_leads_to_no_socket_of_the_host(box: Guest, tmp_path: Path) -> None:
-    outside, init = tmp_path / "socket", Path("/proc", str(box.server.get(f"{box.url}/state")["pid"]))
-    for parent in (tmp_path, *tmp_path.parents[:-2]):
-        parent.chmod(parent.stat().st_mode | 0o111)
-    shared = {"type": "disk", "source": str(tmp_path), "path": "/mnt/shared", "readonly": "true"}
+def test_a_link_in_the_container_leads_to_no_socket_of_the_host(box: Guest, directory: Path) -> None:
+    outside, init = directory / "shared/socket", Path("/proc", str(box.server.get(f"{box.url}/state")["pid"]))
+    outside.parent.mkdir()
+    outside.parent.chmod(0o711)
+    shared = {"type": "disk", "source": str(outside.parent), "path": "/mnt/shared", "readonly": "true"}
     box.plug(px={"type": "proxy", "listen": "tcp:127.0.0.1:8080", "connect": "unix:/run/there"}, shared=shared)
     enter = host_of(box.server).enter
     with serve([], f"unix:{outside}"):
