@@ -71,9 +71,10 @@ def is_fault(error: BaseException) -> bool:
 
 def words_of(error: BaseException, work: str = "") -> str:
     """What a client reads of an error. The host's come without their number, and none of Python's at all. One that
-    names no file names the `work` that it has ended."""
+    names no file names the `work` that it has ended. Bytes of a name that are no text become `?`: JSON has none."""
     if is_fault(error):
         return "lxd-node has failed at this, by a fault of its own: the log of this server says where"
+    words = str(error) or type(error).__name__
     if isinstance(error, OSError) and error.strerror:
-        return ": ".join(str(part) for part in (error.filename or work, explain(error)) if part)
-    return str(error) or type(error).__name__
+        words = ": ".join(str(part) for part in (error.filename or work, explain(error)) if part)
+    return words.encode(errors="replace").decode()

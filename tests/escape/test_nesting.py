@@ -68,6 +68,16 @@ def test_a_link_takes_no_subvolume_out_of_its_volume(server: Daemon, fast: Path,
     server.lxc("storage", "volume", "delete", "fast", "victim")
 
 
+@pytest.mark.usefixtures("fast")
+def test_a_name_that_is_no_text_does_not_end_the_daemon(server: Daemon, tmp_path: Path) -> None:
+    """It is in the error of the operation, which the client hears of by an event."""
+    header = json.dumps({"subvolumes": [{"path": "/no/where"}]}).encode()
+    files = [("container_no-where.bin", stream()), ("optimized_header.yaml", header)]
+    (tmp_path / "backup").write_bytes(backup(stream(name=b"no\xfftext"), files))
+    assert b"/no?text: No such file" in server.lxc("import", f"{tmp_path}/backup", check=False).stderr
+    assert server.get("/1.0/containers") == []
+
+
 def test_what_the_daemon_removes_from_a_volume_goes_also_as_a_subvolume(server: Daemon, fast: Path) -> None:
     bring(server, stream(), "/state/deep", "/state", "/backup.yaml", "/rootfs/a")
     assert list(nesting.find(fast / "containers/thief")) == [("/rootfs/a", True)]
