@@ -104,6 +104,20 @@ async def test_they_count_towards_the_size_until_it_is_lifted(pool: Btrfs) -> No
     (copy / "rootfs/a/x-y/b/c/more").write_bytes(os.urandom(30 << 20))
 
 
+async def test_a_snapshot_of_them_lifts_no_limit_in_the_pool(pool: Btrfs) -> None:
+    """The kernel stops counting the whole file system at a snapshot of what is in a group."""
+    other = await pool.create_volume(C2)
+    for volume in (C1, C2):
+        await pool.set_quota(volume, 20 << 20)
+    await pool.copy_volume(C1, OLD)
+    await trio.run_process(["btrfs", "quota", "rescan", "-W", pool.mount_point])
+    for folder in (other, pool.path(C1) / "rootfs/a"):
+        (folder / "first").write_bytes(os.urandom(15 << 20))
+        subvolumes.sync(folder)
+        with pytest.raises(OSError, match="quota exceeded"):
+            (folder / "second").write_bytes(os.urandom(15 << 20))
+
+
 async def test_a_volume_beyond_its_size_is_restored_and_removed(pool: Btrfs) -> None:
     """The kernel wants room by the limit even to remove a subvolume, or to make it writable."""
     (pool.path(C1) / "rootfs/a/large").write_bytes(os.urandom(10 << 20))

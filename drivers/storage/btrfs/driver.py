@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
+import structlog
 import trio
 
 from lxdnode.drivers.command import run
@@ -20,6 +21,7 @@ from lxdnode.drivers.storage.btrfs import disk, nesting, places, quotas, subvolu
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.drivers.undo import Undo
 
+logger = structlog.get_logger(__name__)
 _RECLAIM_LIMIT = 5.0
 """Seconds to wait for the room of a large volume, which the kernel goes on to free."""
 
@@ -162,7 +164,7 @@ class Btrfs(Dir, Sender):
 
     async def _snapshot(self, source: Path, target: Path) -> bool:
         """Whether the kernel could copy all: see `nesting.snapshot`."""
-        return subvolumes.is_subvolume(source) and await trio.to_thread.run_sync(nesting.snapshot, source, target)
+        return subvolumes.is_subvolume(source) and await trio.to_thread.run_sync(_snapshot_counted, source, target)
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
         path = self.path(volume)
@@ -202,6 +204,17 @@ class Btrfs(Dir, Sender):
 
     async def usage(self, volume: Volume) -> int | None:
         return await quotas.usage(self.path(volume))
+
+
+def _snapshot_counted(source: Path, target: Path) -> bool:
+    """Both in one thread, so that no cancellation comes between. One that was taken back has stopped the count, too."""
+    try:
+        return nesting.snapshot(source, target)
+    finally:
+        try:
+            quotas.count_on(source)
+        except DriverError as error:  # The copy is whole all the same.
+            logger.error("a pool is not counted", error=str(error))
 
 
 def _is_nearly_full(path: Path) -> bool:

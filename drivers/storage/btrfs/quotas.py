@@ -63,6 +63,14 @@ def tidy(path: Path) -> None:
                 _count_again(top)
 
 
+def count_on(path: Path) -> None:
+    """Follows each snapshot of a volume. At that of one which has a group, the kernel stops counting the whole file
+    system, and no limit in it holds until it has counted again. That is begun here, and not waited for. DriverError."""
+    if _read(_figures(path) / "inconsistent") and _has_group(path, subvolumes.identify(path).number):
+        with subvolumes.failing(f"The limits beside {path} do not hold"), subvolumes.opened(path.parent) as folder:
+            _begin_count(folder)
+
+
 def _has_group(path: Path, number: int) -> bool:
     return (_figures(path) / f"1_{_OURS + number}").exists()
 
@@ -92,6 +100,11 @@ def _assign(folder: int, numbers: Sequence[int], group: int) -> bool:
 
 
 def _count_again(folder: int) -> None:
+    _begin_count(folder)
+    fcntl.ioctl(folder, _WAIT)
+
+
+def _begin_count(folder: int) -> None:
     """A count that is under way may have passed what has changed."""
     fcntl.ioctl(folder, _WAIT)
     try:
@@ -99,7 +112,6 @@ def _count_again(folder: int) -> None:
     except OSError as error:
         if error.errno != errno.EINPROGRESS:  # Somebody else has begun it since.
             raise
-    fcntl.ioctl(folder, _WAIT)
 
 
 def _counted(path: Path) -> int | None:
