@@ -3,6 +3,7 @@
 Owns the listeners and the shape of messages; refuses to wait for a slow listener, and to fetch the events of other
 members (`node/operations/feeds.py`)."""
 
+import json
 from collections.abc import Iterator, MutableMapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -138,8 +139,11 @@ def lifecycle(item: Change | Gap, after: tuple[int, float] = (0, 0)) -> Iterator
 
 
 def encode(message: dict[str, Any]) -> str:
-    """A message as it is sent."""
-    return _encoder.encode(message).decode()
+    """A message as it is sent. Bytes of a name that are no text become `?`: whoever emits it must not fail by them."""
+    try:
+        return _encoder.encode(message).decode()
+    except UnicodeEncodeError:
+        return _text(json.dumps(msgspec.to_builtins(message), ensure_ascii=False))
 
 
 def _text(value: object) -> str:

@@ -356,3 +356,14 @@ async def test_the_list_of_operations_is_that_of_all_members(tmp_path: Path) -> 
             assert sorted(one["id"] for one in shown) == sorted(operation.id for operation in operations)
         await sites[2].network.listen([])
         assert len((await sites[0].ask("GET", "/1.0/operations")).metadata["running"]) == 2
+
+
+async def test_an_operation_that_tells_of_a_name_which_is_no_text_is_heard(tmp_path: Path) -> None:
+    async def work(operation: Operation) -> None:
+        operation.progress("fs_progress")("no\udcfftext")
+
+    async with alone(tmp_path) as site, listening(site, "?type=operation") as ear:
+        site.node.operations.create(kind="task", description="Copying", run=work)
+        while (heard := (await ear.hear())["metadata"])["status"] != "Success":
+            pass
+        assert heard["metadata"] == {"fs_progress": "no?text"}
