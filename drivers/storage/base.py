@@ -219,6 +219,9 @@ class Driver(ABC):
         found = await self.resources()
         return [Gauge(found.used / (found.total or 1))]
 
+    async def keep_limits(self) -> None:  # noqa: B027  # Most never lose them.
+        """Has the sizes of volumes hold again, where the kernel gives them up without a word. Called now and then."""
+
     @abstractmethod
     async def create_volume(self, volume: Volume, *, image: ImageContent | None = None) -> Path:
         """Makes a volume, empty or from an image; returns its path. One that exists is an error, and stays."""

@@ -1,4 +1,5 @@
-"""Warns of pools of this member that are nearly full: in its log, and in `lxd-node cluster status`.
+"""Warns of pools of this member that are nearly full: in its log, and in `lxd-node cluster status`. The same look
+has each pool see to the limits of its volumes.
 
 Owns the bound, and that each crossing of it is told once; refuses to make room."""
 
@@ -45,6 +46,7 @@ class Fullness:
         known, found = self._warnings.get(pool.pool, {}), {}
         try:
             gauges = await pool.gauges()
+            await pool.keep_limits()
         except (DriverError, OSError) as error:  # It has just gone, or Ceph is away: whoever uses it is told.
             logger.info("a storage pool does not say how full it is", pool=pool.pool, error=str(error))
             return known

@@ -12,6 +12,7 @@ from lxdnode.drivers.host.shift import shift
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.btrfs import disk, nesting, places, quotas, subvolumes
 from lxdnode.drivers.storage.btrfs.driver import Btrfs
+from lxdnode.node.storage.fullness import Fullness
 from tests.harness.block import mounted_btrfs
 from tests.harness.nested import NESTED, nest, shape
 
@@ -104,12 +105,18 @@ async def test_they_count_towards_the_size_until_it_is_lifted(pool: Btrfs) -> No
     (copy / "rootfs/a/x-y/b/c/more").write_bytes(os.urandom(30 << 20))
 
 
-async def test_a_snapshot_of_them_lifts_no_limit_in_the_pool(pool: Btrfs) -> None:
-    """The kernel stops counting the whole file system at a snapshot of what is in a group."""
+@pytest.mark.parametrize("by_hand", [False, True], ids=["of ours", "by hand"])
+async def test_a_snapshot_of_them_lifts_no_limit_in_the_pool(pool: Btrfs, by_hand: bool) -> None:
+    """The kernel stops counting the whole file system at a snapshot of what is in a group. Where the daemon has not
+    caused that, its next look at the pool finds it."""
     other = await pool.create_volume(C2)
     for volume in (C1, C2):
         await pool.set_quota(volume, 20 << 20)
-    await pool.copy_volume(C1, OLD)
+    if by_hand:
+        subvolumes.snapshot(pool.path(C1), pool.mount_point / "saved")
+        await Fullness(lambda: [pool]).look()
+    else:
+        await pool.copy_volume(C1, OLD)
     await trio.run_process(["btrfs", "quota", "rescan", "-W", pool.mount_point])
     for folder in (other, pool.path(C1) / "rootfs/a"):
         (folder / "first").write_bytes(os.urandom(15 << 20))

@@ -202,6 +202,9 @@ class Btrfs(Dir, Sender):
     async def set_quota(self, volume: Volume, size: int) -> None:
         await quotas.limit(self.path(volume), size)
 
+    async def keep_limits(self) -> None:
+        await trio.to_thread.run_sync(quotas.resume, self.mount_point)
+
     async def usage(self, volume: Volume) -> int | None:
         return await quotas.usage(self.path(volume))
 

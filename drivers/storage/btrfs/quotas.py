@@ -71,6 +71,14 @@ def count_on(path: Path) -> None:
             _begin_count(folder)
 
 
+def resume(path: Path) -> None:
+    """Has the kernel count a file system again if it has stopped for another reason, such as the removal of a very
+    large snapshot. Does not wait for a count. DriverError."""
+    if _read(_figures(path) / "inconsistent"):
+        with subvolumes.failing(f"The limits in {path} do not hold"), subvolumes.opened(path) as folder:
+            _rescan(folder)
+
+
 def _has_group(path: Path, number: int) -> bool:
     return (_figures(path) / f"1_{_OURS + number}").exists()
 
@@ -107,10 +115,14 @@ def _count_again(folder: int) -> None:
 def _begin_count(folder: int) -> None:
     """A count that is under way may have passed what has changed."""
     fcntl.ioctl(folder, _WAIT)
+    _rescan(folder)
+
+
+def _rescan(folder: int) -> None:
     try:
         fcntl.ioctl(folder, _RESCAN, bytes(64))
     except OSError as error:
-        if error.errno != errno.EINPROGRESS:  # Somebody else has begun it since.
+        if error.errno != errno.EINPROGRESS:  # Somebody else has begun it.
             raise
 
 
