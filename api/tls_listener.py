@@ -25,6 +25,7 @@ from lxdnode.api.listener import BACKLOG, Server, accept
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.members.callers import Peer
 from lxdnode.node.members.peers import OWN_NAME
+from lxdnode.node.wire.chains import refuse_dear
 from lxdnode.node.wire.fingerprint import fingerprint_of
 from lxdnode.node.wire.keepalive import notice_death
 from lxdnode.node.wire.keypair import KeyPair
@@ -254,6 +255,7 @@ def make_context(pair: KeyPair, authority: str | None = None) -> SSL.Context:
     context.set_verify(SSL.VERIFY_PEER, lambda *_: True)
     # A chain proves nothing here, and a stranger can make one of 100 KB that takes OpenSSL a second to look through.
     context.set_verify_depth(0)
+    refuse_dear(context)
     context.set_alpn_select_callback(_choose)
     if authority is not None:
         context.add_client_ca(x509.load_pem_x509_certificate(authority.encode()))

@@ -15,6 +15,7 @@ from OpenSSL.crypto import FILETYPE_ASN1, X509, dump_certificate
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.members.rules import find_member, pins
 from lxdnode.node.store.store import Store
+from lxdnode.node.wire.chains import refuse_dear
 from lxdnode.node.wire.fingerprint import fingerprint_of
 from lxdnode.node.wire.http import Answer, Exchange, request
 from lxdnode.node.wire.keepalive import notice_death
@@ -177,4 +178,5 @@ def _context(directory: Path, protocol: str, _written: int) -> SSL.Context:
     context.use_privatekey_file(str(directory / "server.key"))
     context.set_alpn_protos([protocol.encode()])
     context.set_verify(SSL.VERIFY_PEER, _verify)
+    refuse_dear(context)
     return context

@@ -1,0 +1,120 @@
+"""Certificates whose keys are dear to unpack: two threads compute all handshakes, and a member that dials has none."""
+
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+import trio
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from OpenSSL import SSL
+
+from lxdnode.api.tls_listener import make_context
+from lxdnode.node.errors import Unavailable
+from lxdnode.node.members.peers import dial
+from lxdnode.node.wire import keypair
+from lxdnode.node.wire.tls import TLSStream
+
+CHEAP = 0.1
+"""Seconds of the processor; each of these had taken more than half a second."""
+VERSIONS = pytest.mark.parametrize("version", [SSL.TLS1_2_VERSION, SSL.TLS1_3_VERSION], ids=["1.2", "1.3"])
+
+
+def der(tag: int, *parts: bytes) -> bytes:
+    body = b"".join(parts)
+    size = len(body).to_bytes(1 if len(body) < 256 else 2)
+    return bytes([tag]) + (size if len(body) < 128 else bytes([128 + len(size)]) + size) + body
+
+
+def number(value: int) -> bytes:
+    return der(2, value.to_bytes(value.bit_length() // 8 + 1))
+
+
+def name(text: str) -> bytes:
+    return der(6, bytes.fromhex(text))
+
+
+def point(prime: int, a: int, b: int) -> bytes:
+    """Its x alone: who reads it has to find a square root."""
+    x = next(x for x in count(2) if pow(x**3 + a * x + b, prime // 2, prime) == 1)
+    return b"\2" + x.to_bytes((prime.bit_length() + 7) // 8)
+
+
+def certificate(curve: bytes, key: bytes) -> x509.Certificate:
+    signing, nobody, date = der(48, name("2b6570")), der(48), der(23, b"250101000000Z")
+    public = der(48, der(48, name("2a8648ce3d0201"), curve), der(3, b"\0", key))
+    signed = der(48, number(1), signing, nobody, der(48, date, date), nobody, public)
+    return x509.load_der_x509_certificate(der(48, signed, signing, der(3, b"\0")))
+
+
+def own_curves() -> list[x509.Certificate]:
+    """Roots take long where the prime is one more than a multiple of a high power of two."""
+    prime = next(one for one in count(2**648 + 1, 2**649) if pow(3, one - 1, one) == 1)
+    field, key = der(48, name("2a8648ce3d0101"), number(prime)), point(prime, 1, 7)
+    curve = der(48, number(1), field, der(48, der(4, b"\1"), der(4, b"\7")), der(4, key), number(65537), number(1))
+    return [certificate(curve, key)] * 4
+
+
+def many_keys() -> list[x509.Certificate]:
+    """The prime of P-224 is such a one, too."""
+    key = point(2**224 - 2**96 + 1, -3, 0xB4050A850C04B3ABF54132565044B0B7D7BFD8BA270B39432355FFB4)
+    return [certificate(name("2b81040021"), key)] * 800
+
+
+def showing(chain: list[x509.Certificate], version: int) -> SSL.Context:
+    """What a stranger shakes hands with, as either side: an ordinary certificate, and `chain` behind it."""
+    pair, context = keypair.make(), SSL.Context(SSL.TLS_METHOD)
+    context.set_max_proto_version(version)
+    context.set_cipher_list(b"DEFAULT:@SECLEVEL=0")
+    context.use_certificate(x509.load_der_x509_certificate(pair.der))
+    context.use_privatekey(cast(Any, load_pem_private_key(pair.key.encode(), None)))
+    for one in chain:
+        context.add_extra_chain_cert(one)
+    return context
+
+
+async def at_once(step: Callable[[], str]) -> str:
+    return step()
+
+
+async def shake(stream: TLSStream) -> None:
+    with suppress(trio.BrokenResourceError):
+        await stream.do_handshake(trio.to_thread.run_sync)
+
+
+@VERSIONS
+@pytest.mark.parametrize("chain", [own_curves, many_keys])
+async def test_dear_keys_of_a_client_are_not_unpacked(
+    chain: Callable[[], list[x509.Certificate]], version: int
+) -> None:
+    ours, theirs = (trio.SocketStream(trio.socket.from_stdlib_socket(end)) for end in socket.socketpair())
+    accepted = TLSStream(ours, make_context(keypair.make()))
+    async with theirs, trio.open_nursery() as nursery, accepted:
+        nursery.start_soon(shake, TLSStream(theirs, showing(chain(), version), dialled=True))
+        began = time.thread_time()
+        with pytest.raises(trio.BrokenResourceError, match="handshake failed"):
+            await accepted.do_handshake(at_once)
+        assert time.thread_time() - began < CHEAP
+
+
+@VERSIONS
+async def test_dear_keys_at_the_address_of_a_member_do_not_hold_the_loop(tmp_path: Path, version: int) -> None:
+    keypair.load_or_make(tmp_path, "server")
+    context = showing(own_curves(), version)
+    [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+
+    async def accept() -> None:
+        async with TLSStream(await listener.accept(), context) as stream:
+            await shake(stream)
+
+    async with listener, trio.open_nursery() as nursery:
+        nursery.start_soon(accept)
+        began = time.thread_time()
+        with pytest.raises(Unavailable):
+            await dial(tmp_path, f"127.0.0.1:{listener.socket.getsockname()[1]}", {"00"})
+        assert time.thread_time() - began < CHEAP
