@@ -68,8 +68,10 @@ async def _connect_tcp(host: str, port: int) -> trio.SocketStream:
 async def _secure(raw: trio.abc.Stream, host: str, pin: str) -> trio.SSLStream[Records]:
     """TLS over a connection, which is closed when that fails."""
     try:
-        stream = trio.SSLStream(Records(raw), await _context(pin), server_hostname=host, https_compatible=True)
-        await stream.do_handshake()
+        context = await _context(pin)
+        context.options |= ssl.OP_NO_RENEGOTIATION  # A second handshake would be computed by the loop.
+        stream = trio.SSLStream(Records(raw), context, server_hostname=host, https_compatible=True)
+        await _shake_hands(stream)
         shown = fingerprint_of(stream.getpeercert(binary_form=True) or b"")
         if pin and shown != pin:
             raise trio.BrokenResourceError(f"it shows the certificate {shown}, expected {pin}")
@@ -77,6 +79,29 @@ async def _secure(raw: trio.abc.Stream, host: str, pin: str) -> trio.SSLStream[R
         await trio.aclose_forcefully(raw)
         raise
     return stream
+
+
+async def _shake_hands(stream: trio.SSLStream[Records]) -> None:
+    """In threads, which trio's own handshake has not: the keys of a server may take a minute to read (`chains.py`), and
+    Python's `ssl` cannot refuse them before."""
+    while not await trio.to_thread.run_sync(_shake, stream._ssl_object, abandon_on_cancel=True):
+        await stream.transport_stream.send_all(stream._outgoing.read())
+        if records := await stream.transport_stream.receive_some():
+            stream._incoming.write(records)
+        else:
+            stream._incoming.write_eof()
+    await stream.do_handshake()  # It only sends what is left.
+
+
+def _shake(tls: ssl.SSLObject) -> bool:
+    """One step of a handshake; whether it is complete. trio.BrokenResourceError when it fails."""
+    try:
+        tls.do_handshake()
+    except ssl.SSLWantReadError:
+        return False
+    except ssl.SSLError as error:
+        raise trio.BrokenResourceError from error
+    return True
 
 
 def reason(error: Exception) -> str:

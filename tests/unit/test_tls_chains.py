@@ -2,8 +2,8 @@
 
 import socket
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any, cast
@@ -17,7 +17,7 @@ from OpenSSL import SSL
 from lxdnode.api.tls_listener import make_context
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.members.peers import dial
-from lxdnode.node.wire import keypair
+from lxdnode.node.wire import keypair, web
 from lxdnode.node.wire.tls import TLSStream
 
 CHEAP = 0.1
@@ -87,6 +87,20 @@ async def shake(stream: TLSStream) -> None:
         await stream.do_handshake(trio.to_thread.run_sync)
 
 
+@asynccontextmanager
+async def serving(context: SSL.Context) -> AsyncIterator[int]:
+    """The port of a server that shakes hands once."""
+    [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+
+    async def accept() -> None:
+        async with TLSStream(await listener.accept(), context) as stream:
+            await shake(stream)
+
+    async with listener, trio.open_nursery() as nursery:
+        nursery.start_soon(accept)
+        yield listener.socket.getsockname()[1]
+
+
 @VERSIONS
 @pytest.mark.parametrize("chain", [own_curves, many_keys])
 async def test_dear_keys_of_a_client_are_not_unpacked(
@@ -105,16 +119,18 @@ async def test_dear_keys_of_a_client_are_not_unpacked(
 @VERSIONS
 async def test_dear_keys_at_the_address_of_a_member_do_not_hold_the_loop(tmp_path: Path, version: int) -> None:
     keypair.load_or_make(tmp_path, "server")
-    context = showing(own_curves(), version)
-    [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
-
-    async def accept() -> None:
-        async with TLSStream(await listener.accept(), context) as stream:
-            await shake(stream)
-
-    async with listener, trio.open_nursery() as nursery:
-        nursery.start_soon(accept)
+    async with serving(showing(own_curves(), version)) as port:
         began = time.thread_time()
         with pytest.raises(Unavailable):
-            await dial(tmp_path, f"127.0.0.1:{listener.socket.getsockname()[1]}", {"00"})
+            await dial(tmp_path, f"127.0.0.1:{port}", {"00"})
+        assert time.thread_time() - began < CHEAP
+
+
+@VERSIONS
+async def test_dear_keys_of_an_image_server_do_not_hold_the_loop(version: int) -> None:
+    """Anybody on the way can show them: who it is comes out afterwards."""
+    async with serving(showing(own_curves(), version)) as port:
+        began = time.thread_time()
+        with pytest.raises(trio.BrokenResourceError, match="expected 00"):
+            await web.connect_tls("127.0.0.1", port, "00")
         assert time.thread_time() - began < CHEAP
