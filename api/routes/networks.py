@@ -59,8 +59,9 @@ async def create_network(call: Call) -> Response:
     if rules.find_id(view, body.name) is None:
         await call.parts.networks.check_free(body.name)
     record = msgspec.structs.replace(record, config=await call.parts.networks.complete(body.config, is_new=True))
-    id = await call.transact(lambda draft: rules.begin(draft, record, node.member))
-    await call.parts.networks.await_created(id)
+    async with call.parts.networks.repeatable(body.name):
+        id = await call.transact(lambda draft: rules.begin(draft, record, node.member))
+        await call.parts.networks.await_created(id)
     return created(_url(body.name))
 
 

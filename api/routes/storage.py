@@ -14,7 +14,7 @@ from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.storage import rules, volume_rules
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.records import Pool as Record
-from lxdnode.node.store.documents import View
+from lxdnode.node.store.documents import Draft, View
 
 
 @route("GET", "/1.0/storage-pools", extension="storage", answer=list[Pool])
@@ -41,7 +41,7 @@ async def create_pool(call: Call) -> Response:
         member = _defined_on(call, view)
         await call.transact(lambda draft: rules.define(draft, record, member))
         return created(_url(body.name))
-    async with call.parts.storage.shared.made(record) as made:
+    async with call.parts.storage.repeatable(body.name), call.parts.storage.shared.made(record) as made:
         id = await call.transact(lambda draft: rules.begin(draft, made, node.member))
         await call.parts.storage.await_created(id)
     return created(_url(body.name))
@@ -113,8 +113,13 @@ async def _change(call: Call, *, merges: bool) -> Response:
     if merges:
         description = record.description if description is None else description
         config = rules.shown_config(view, record, call.node.member, target) | config
-    if await call.transact(lambda draft: rules.replace(draft, id, description or "", config, call.node.member, target)):
-        await call.parts.storage.await_in_force(id)
+
+    def rule(draft: Draft) -> bool:
+        return rules.replace(draft, id, description or "", config, call.node.member, target)
+
+    async with call.parts.storage.repeatable(record.name, rule):
+        if await call.transact(rule):
+            await call.parts.storage.await_in_force(id)
     return empty()
 
 

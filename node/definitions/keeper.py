@@ -4,8 +4,8 @@ Owns when a part is made, changed and removed and how that is reported; refuses 
 noun's own class does)."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
+from contextlib import asynccontextmanager, suppress
 from typing import ClassVar, Generic, TypeVar
 
 import msgspec
@@ -15,7 +15,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.definitions import rules
 from lxdnode.node.definitions.records import D, Noun, Part
-from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.errors import AlreadyDone, NodeError, Unavailable
 from lxdnode.node.members.joiner import Joiner, member_values
 from lxdnode.node.members.rules import is_clustered
 from lxdnode.node.node import Node
@@ -175,10 +175,34 @@ class Keeper(ABC, Generic[D]):
         def rule(draft: Draft) -> dict[str, str]:
             record = draft.get(self._noun.table, id)
             if begun is None or record is None or record.phase == "deleting" or record.version != begun.version:
-                raise NodeError(f"{self._noun.kind} {name}: taken back, changed or deleted meanwhile; look at it")
+                raise self._gone(name)
             return rules.finish(self._noun, draft, id, reachable)
 
         return await self._write(request, rule)
+
+    @asynccontextmanager
+    async def repeatable(self, name: str, change: Callable[[Draft], object] | None = None) -> AsyncIterator[None]:
+        """Around a creation, or the rule of a `change`, that a client may repeat under its id. That its transaction was
+        committed says only that it was begun: NodeError instead of AlreadyDone unless it is in force."""
+        try:
+            yield
+        except AlreadyDone:
+            id = self._node.store.view().find(self._noun.kind, name) or ""
+            record = self._node.store.view().get(self._noun.table, id)
+            if record is None or record.phase == "defined":
+                raise self._gone(name) from None
+            if record.phase == "creating":
+                await self.await_created(id)
+            elif change is not None and record.replaced is not None:
+                await self.await_in_force(id)
+            if change is not None:
+                change(draft := Draft(self._node.log.state))
+                if not draft.is_empty:
+                    raise self._gone(name) from None
+            raise
+
+    def _gone(self, name: str) -> NodeError:
+        return NodeError(f"{self._noun.kind} {name}: taken back, changed or deleted meanwhile; look at it")
 
     async def await_changed(self, id: str) -> None:
         """Returns when every member that can be reached has the newest version in force. NodeError when one failed."""

@@ -59,3 +59,23 @@ def test_a_pool_that_was_taken_back_while_its_member_was_cut_off_is_not_called_c
                 answer.result()
     finally:
         cluster.stop()
+
+
+def _repeated(server: Daemon, method: str, path: str, body: object) -> list[int]:
+    """The statuses of a request, and of the same one again under its id."""
+    id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
+    return [server.request(method, path, body, id)[0] for _ in range(2)]
+
+
+def test_a_repeated_request_for_what_was_taken_back_is_no_success(server: Daemon) -> None:
+    pool = {"name": "again", "driver": "dir"}
+    assert _repeated(server, "POST", "/1.0/storage-pools", pool | {"config": {"source": "/proc/none"}}) == [500, 500]
+    assert _repeated(server, "POST", "/1.0/storage-pools", pool) == [201, 200]
+    assert _repeated(server, "PATCH", "/1.0/storage-pools/again", {"config": {"rsync.bwlimit": "1000"}}) == [200, 200]
+    config = {"ipv4.address": "10.97.0.1/24", "ipv6.address": "none", "raw.dnsmasq": "no-such-option"}
+    network = {"name": "again0", "config": config}
+    id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
+    for words in ("bad option", "taken back"):
+        within(10, "no such bridge is there", lambda: "/1.0/networks/again0" not in server.get("/1.0/networks"))
+        with pytest.raises(ApiError, match=words):
+            server.ask("POST", "/1.0/networks", network, id)
