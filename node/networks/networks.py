@@ -55,11 +55,11 @@ class Networks(Keeper[Network]):
     async def make(self, record: Network) -> dict[str, str]:
         part = record.part(self._node.member)
         bridge = self._bridge(record)
-        hosts = (await self._wanted.by_network(self._node.log)).get(record.name, [])
         self._running.pop(record.name, None)  # Else an interface that leaves is taken in again.
         async with self._writing:  # Else its server is started by who writes static leases, too.
+            hosts = (await self._wanted.by_network(self._node.log)).get(record.name, [])
             await bridge.start(hosts)
-        self._running[record.name], self._hosts[record.name] = bridge, hosts
+            self._running[record.name], self._hosts[record.name] = bridge, hosts
         with suppress(DriverError):  # `repairs` finds it closed, and says so.
             await bridge.open_firewalls()
         self.repairs.look()
