@@ -125,12 +125,19 @@ def test_who_trusts_the_giver_says_so(server: Daemon, files: bytes, outside: Out
     server.patch("/1.0", {"config": {"backups.trusted": ""}})
 
 
+@pytest.mark.parametrize("name", ["wg0", "evil0 "])
+def test_a_backup_names_no_interface_of_the_host(server: Daemon, files: bytes, name: str) -> None:
+    """A firewall may trust the first. With the second, root inside became the router of the host."""
+    nic = {"type": "nic", "nictype": "p2p", "host_name": name}
+    with pytest.raises(ApiError, match=rf"device eth0 \(nic {name}\)"):
+        server.ask("POST", URL, forged(files, "router", {"devices": {"eth0": nic}}), HEADERS)
+
+
 def lines(hook: str) -> Iterator[dict[str, Any]]:
     """Configurations that need nobody's trust, with a line of their own for LXC."""
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}
     yield {"config": {"environment.A": f"b{hook}"}}
     yield {"config": {"volatile.eth0.name": f"eth0{hook}"}, "devices": {"eth0": nic}}
-    yield {"devices": {"eth0": {**nic, "host_name": f"evil0{hook}"}}}
 
 
 @pytest.mark.parametrize("end", ["\n", "\r"])

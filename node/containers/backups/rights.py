@@ -62,13 +62,16 @@ def _is_more(value: str, most: int) -> bool:
 
 
 def _is_harmless(device: Mapping[str, str]) -> bool:
+    """A `host_name` is not: firewalls trust interfaces by their names. And LXC trims one, so that we would tell another
+    interface than the one it makes to heed no router."""
     device = wired(device)
-    kind = device.get("type")
-    return kind == "none" or is_root(device) or (kind == "nic" and device.get("nictype") in _OWN_NICS)
+    if device.get("type") == "nic":
+        return device.get("nictype") in _OWN_NICS and not device.get("host_name")
+    return device.get("type") == "none" or is_root(device)
 
 
 def _describe(name: str, device: Mapping[str, str]) -> str:
-    values = (device.get(key, "") for key in ("source", "parent", "listen", "connect"))
+    values = (device.get(key, "") for key in ("source", "parent", "host_name", "listen", "connect"))
     what = " ".join(value for value in (device.get("type", ""), *values) if value)
     return f"device {name} ({what})"
 
