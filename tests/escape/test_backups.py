@@ -133,6 +133,13 @@ def test_a_backup_names_no_interface_of_the_host(server: Daemon, files: bytes, n
         server.ask("POST", URL, forged(files, "router", {"devices": {"eth0": nic}}), HEADERS)
 
 
+def test_a_backup_brings_no_crowd_of_nics(server: Daemon, files: bytes) -> None:
+    """These would take all ports of the bridge. Some thousands more held up the daemon while it named them."""
+    nics = {f"n{number}": {"type": "nic", "network": "lxdbr0"} for number in range(1023)}
+    with pytest.raises(ApiError, match="1023 devices"):
+        server.ask("POST", URL, forged(files, "crowd", {"devices": nics}), HEADERS)
+
+
 def lines(hook: str) -> Iterator[dict[str, Any]]:
     """Configurations that need nobody's trust, with a line of their own for LXC."""
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}

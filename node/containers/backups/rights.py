@@ -38,6 +38,8 @@ _LONGEST = 3600
 """Seconds for which a container may keep the others from starting after a reboot, or the host from ending."""
 _PROCESSES, _IDS = "limits.processes", "security.idmap.size"
 _OWN_NICS = ("bridged", "p2p")
+_MOST_DEVICES = 64
+"""A bridge has 1023 ports for all containers, and the daemon answers nobody while it names thousands of nics."""
 _STREAMS = "streams of ZFS (the kernel believes what they say)"
 
 
@@ -51,6 +53,7 @@ def granted(config: Mapping[str, str], devices: Devices) -> list[str]:
     keys += [key for key in _WAITS if _is_more(config.get(key, ""), _LONGEST)]
     keys += [_PROCESSES] if _is_more(config.get(_PROCESSES, ""), usual_processes()) else []
     keys += [_IDS] if _is_more(config.get(_IDS, ""), SMALLEST_RANGE) else []
+    keys += [f"{len(devices)} devices"] if len(devices) > _MOST_DEVICES else []
     return keys + [_describe(name, device) for name, device in sorted(devices.items()) if not _is_harmless(device)]
 
 
