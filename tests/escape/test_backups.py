@@ -17,6 +17,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.idmap import Entry
 from lxdnode.drivers.storage import archive
 from tests.escape.conftest import Outside
+from tests.escape.test_images import member, tarball
 from tests.harness.daemons import ApiError, Daemon
 from tests.harness.namespaces import run
 
@@ -54,13 +55,13 @@ def forged(content: bytes, name: str, container: dict[str, Any], *snapshots: dic
             new.addfile(entry, io.BytesIO(data))
         for top in ("container", *(f"snapshots/{one['name']}" for one in snapshots)):
             new.addfile(tarfile.TarInfo(f"backup/{top}/state/inventory.img"))
-        for member in list(old):
-            if member.name.startswith("backup/container/rootfs"):
+        for found in list(old):
+            if found.name.startswith("backup/container/rootfs"):
                 for top in ("container", *(f"snapshots/{one['name']}" for one in snapshots)):
-                    copied = copy(member)
-                    copied.name = member.name.replace("backup/container", f"backup/{top}", 1)
-                    copied.linkname = member.linkname.replace("backup/container", f"backup/{top}", 1)
-                    new.addfile(copied, old.extractfile(member) if member.isreg() else None)
+                    copied = copy(found)
+                    copied.name = found.name.replace("backup/container", f"backup/{top}", 1)
+                    copied.linkname = found.linkname.replace("backup/container", f"backup/{top}", 1)
+                    new.addfile(copied, old.extractfile(found) if found.isreg() else None)
     return out.getvalue()
 
 
@@ -225,6 +226,17 @@ def test_a_snapshot_without_a_name_does_not_hold_the_others(server: Daemon, file
     with pytest.raises(ApiError, match="Snapshot name must not be empty"):
         server.ask("POST", URL, forged(files, "nameless", {}, {"name": ""}, {"name": "s1"}), HEADERS)
     assert server.request("GET", f"{URL}/nameless")[0] == 404
+
+
+@pytest.mark.parametrize(
+    ("names", "words"), [(["s1", "s1"], "snapshots twice"), ([f"s{number}" for number in range(5001)], "at most 5000")]
+)
+def test_a_list_of_snapshots_holds_up_no_daemon(server: Daemon, names: list[str], words: str) -> None:
+    """The daemon answered nobody while it looked at all keys of a snapshot, once for each time that it was named."""
+    described = {"container": {"name": "echo"}, "snapshots": [{"name": name} for name in names]}
+    index = json.dumps({"name": "echo", "snapshots": names, "config": described}).encode()
+    with pytest.raises(ApiError, match=words):
+        server.ask("POST", URL, tarball([member("backup/index.yaml", content=index)]), HEADERS)
 
 
 def test_a_backslash_in_the_name_of_a_snapshot_leads_nowhere(server: Daemon, fingerprint: str) -> None:

@@ -25,7 +25,7 @@ from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.records import Devices, Snapshot, overlay
 from lxdnode.node.containers.source import Archive
 from lxdnode.node.errors import Invalid, NodeError, NotFound
-from lxdnode.node.migration.messages import Subvolume
+from lxdnode.node.migration.messages import MOST_SNAPSHOTS, Subvolume
 from lxdnode.node.node import Node
 from lxdnode.node.profiles.records import KIND, PROFILES
 from lxdnode.node.storage.records import POOLS
@@ -147,6 +147,10 @@ async def _read(tarball: Tarball) -> tuple[Saved, list[Saved]]:
 
 def _wanted_snapshots(index: Index, description: Description) -> list[Saved]:
     """The index says which snapshots are in the tarball: one of the container alone has none."""
+    if len(index.snapshots) > MOST_SNAPSHOTS:
+        raise Invalid(f"Backup has {len(index.snapshots)} snapshots, at most {MOST_SNAPSHOTS} are imported")
+    if len(set(index.snapshots)) < len(index.snapshots):  # Or a large one would be looked at thousands of times.
+        raise Invalid("Backup names one of its snapshots twice")
     known = {one.name.rpartition("/")[2]: one for one in description.snapshots}
     for name in index.snapshots:
         check_name(name)
