@@ -17,6 +17,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.idmap import Entry
 from lxdnode.drivers.storage import archive
 from tests.escape.conftest import Outside
+from tests.escape.test_images import member, tarball
 from tests.harness.daemons import ApiError, Daemon
 from tests.harness.namespaces import run
 
@@ -54,13 +55,13 @@ def forged(content: bytes, name: str, container: dict[str, Any], *snapshots: dic
             new.addfile(entry, io.BytesIO(data))
         for top in ("container", *(f"snapshots/{one['name']}" for one in snapshots)):
             new.addfile(tarfile.TarInfo(f"backup/{top}/state/inventory.img"))
-        for member in list(old):
-            if member.name.startswith("backup/container/rootfs"):
+        for found in list(old):
+            if found.name.startswith("backup/container/rootfs"):
                 for top in ("container", *(f"snapshots/{one['name']}" for one in snapshots)):
-                    copied = copy(member)
-                    copied.name = member.name.replace("backup/container", f"backup/{top}", 1)
-                    copied.linkname = member.linkname.replace("backup/container", f"backup/{top}", 1)
-                    new.addfile(copied, old.extractfile(member) if member.isreg() else None)
+                    copied = copy(found)
+                    copied.name = found.name.replace("backup/container", f"backup/{top}", 1)
+                    copied.linkname = found.linkname.replace("backup/container", f"backup/{top}", 1)
+                    new.addfile(copied, old.extractfile(found) if found.isreg() else None)
     return out.getvalue()
 
 
@@ -125,12 +126,26 @@ def test_who_trusts_the_giver_says_so(server: Daemon, files: bytes, outside: Out
     server.patch("/1.0", {"config": {"backups.trusted": ""}})
 
 
+@pytest.mark.parametrize("name", ["wg0", "evil0 "])
+def test_a_backup_names_no_interface_of_the_host(server: Daemon, files: bytes, name: str) -> None:
+    """A firewall may trust the first. With the second, root inside became the router of the host."""
+    nic = {"type": "nic", "nictype": "p2p", "host_name": name}
+    with pytest.raises(ApiError, match=rf"device eth0 \(nic {name}\)"):
+        server.ask("POST", URL, forged(files, "router", {"devices": {"eth0": nic}}), HEADERS)
+
+
+def test_a_backup_brings_no_crowd_of_nics(server: Daemon, files: bytes) -> None:
+    """These would take all ports of the bridge. Some thousands more held up the daemon while it named them."""
+    nics = {f"n{number}": {"type": "nic", "network": "lxdbr0"} for number in range(1023)}
+    with pytest.raises(ApiError, match="1023 devices"):
+        server.ask("POST", URL, forged(files, "crowd", {"devices": nics}), HEADERS)
+
+
 def lines(hook: str) -> Iterator[dict[str, Any]]:
     """Configurations that need nobody's trust, with a line of their own for LXC."""
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}
     yield {"config": {"environment.A": f"b{hook}"}}
     yield {"config": {"volatile.eth0.name": f"eth0{hook}"}, "devices": {"eth0": nic}}
-    yield {"devices": {"eth0": {**nic, "host_name": f"evil0{hook}"}}}
 
 
 @pytest.mark.parametrize("end", ["\n", "\r"])
@@ -211,6 +226,17 @@ def test_a_snapshot_without_a_name_does_not_hold_the_others(server: Daemon, file
     with pytest.raises(ApiError, match="Snapshot name must not be empty"):
         server.ask("POST", URL, forged(files, "nameless", {}, {"name": ""}, {"name": "s1"}), HEADERS)
     assert server.request("GET", f"{URL}/nameless")[0] == 404
+
+
+@pytest.mark.parametrize(
+    ("names", "words"), [(["s1", "s1"], "snapshots twice"), ([f"s{number}" for number in range(5001)], "at most 5000")]
+)
+def test_a_list_of_snapshots_holds_up_no_daemon(server: Daemon, names: list[str], words: str) -> None:
+    """The daemon answered nobody while it looked at all keys of a snapshot, once for each time that it was named."""
+    described = {"container": {"name": "echo"}, "snapshots": [{"name": name} for name in names]}
+    index = json.dumps({"name": "echo", "snapshots": names, "config": described}).encode()
+    with pytest.raises(ApiError, match=words):
+        server.ask("POST", URL, tarball([member("backup/index.yaml", content=index)]), HEADERS)
 
 
 def test_a_backslash_in_the_name_of_a_snapshot_leads_nowhere(server: Daemon, fingerprint: str) -> None:

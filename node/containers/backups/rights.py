@@ -38,6 +38,8 @@ _LONGEST = 3600
 """Seconds for which a container may keep the others from starting after a reboot, or the host from ending."""
 _PROCESSES, _IDS = "limits.processes", "security.idmap.size"
 _OWN_NICS = ("bridged", "p2p")
+_MOST_DEVICES = 64
+"""A bridge has 1023 ports for all containers, and the daemon answers nobody while it names thousands of nics."""
 _STREAMS = "streams of ZFS (the kernel believes what they say)"
 
 
@@ -51,6 +53,7 @@ def granted(config: Mapping[str, str], devices: Devices) -> list[str]:
     keys += [key for key in _WAITS if _is_more(config.get(key, ""), _LONGEST)]
     keys += [_PROCESSES] if _is_more(config.get(_PROCESSES, ""), usual_processes()) else []
     keys += [_IDS] if _is_more(config.get(_IDS, ""), SMALLEST_RANGE) else []
+    keys += [f"{len(devices)} devices"] if len(devices) > _MOST_DEVICES else []
     return keys + [_describe(name, device) for name, device in sorted(devices.items()) if not _is_harmless(device)]
 
 
@@ -62,13 +65,16 @@ def _is_more(value: str, most: int) -> bool:
 
 
 def _is_harmless(device: Mapping[str, str]) -> bool:
+    """A `host_name` is not: firewalls trust interfaces by their names. And LXC trims one, so that we would tell another
+    interface than the one it makes to heed no router."""
     device = wired(device)
-    kind = device.get("type")
-    return kind == "none" or is_root(device) or (kind == "nic" and device.get("nictype") in _OWN_NICS)
+    if device.get("type") == "nic":
+        return device.get("nictype") in _OWN_NICS and not device.get("host_name")
+    return device.get("type") == "none" or is_root(device)
 
 
 def _describe(name: str, device: Mapping[str, str]) -> str:
-    values = (device.get(key, "") for key in ("source", "parent", "listen", "connect"))
+    values = (device.get(key, "") for key in ("source", "parent", "host_name", "listen", "connect"))
     what = " ".join(value for value in (device.get("type", ""), *values) if value)
     return f"device {name} ({what})"
 
