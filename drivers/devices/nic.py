@@ -112,7 +112,14 @@ def _take_function(plug: Plug, nic: Device, card: str, hwaddr: str) -> str:
     return interface
 
 
-_VALUES = {"hwaddr": mac_address, "mtu": between("MTU", 1280, 16384), "vlan": between("VLAN ID", 0, 4094)}
+_VALUES = {
+    "host_name": or_words(
+        interface_name, ""
+    ),  # LXC would trim one, and we would guard another interface than it makes.
+    "hwaddr": mac_address,
+    "mtu": between("MTU", 1280, 16384),
+    "vlan": between("VLAN ID", 0, 4094),
+}
 
 
 def _check_values(name: str, nic: Device) -> None:
@@ -153,7 +160,7 @@ NIC = DeviceType(
         Key("parent", doc="The host's interface or bridge"),
         Key("network", doc="A network, instead of nictype and parent"),
         Key("name", or_words(interface_name, ""), doc="Name inside the container"),
-        Key("host_name", doc="Name on the host"),
+        Key("host_name", _VALUES["host_name"], doc="Name on the host"),
         Key("hwaddr", _VALUES["hwaddr"], doc="MAC address"),
         Key("mtu", _VALUES["mtu"]),
         Key("vlan", _VALUES["vlan"], extension="network_vlan"),

@@ -290,6 +290,6 @@ class Storage(Pools):
         os.chown(volume, 0, 0)
         volume.chmod(_MODE)
         with ExitStack() as stack:
-            for pool in {device["pool"] for device in devices.values() if device.get("pool")}:
+            for pool in {one["pool"] for one in devices.values() if one.get("type") == "disk" and one.get("pool")}:
                 stack.enter_context(pool_opened(self.driver(pool).mount_point, to_host(idmap, 0, 0)[1]))
             yield

@@ -195,9 +195,8 @@ def test_frames_under_a_foreign_address_do_not_leave_a_container(make: Make, clu
     assert "veth.a" in filters()
     box.api.lxc("stop", "--force", box.name)
     assert not filters()
-    with pytest.raises(ApiError, match="cannot be filtered"):
+    with pytest.raises(ApiError, match="invalid characters"):
         box.plug(more=nic | {"security.mac_filtering": "true", "host_name": 'a"b'})
-        box.api.put(f"{box.url}/state", {"action": "start"})
 
 
 def test_a_vlan_that_the_bridge_does_not_know_is_refused(make: Make) -> None:

@@ -134,6 +134,18 @@ def test_a_backup_names_no_interface_of_the_host(server: Daemon, files: bytes, n
         server.ask("POST", URL, forged(files, "router", {"devices": {"eth0": nic}}), HEADERS)
 
 
+@pytest.mark.parametrize("nic", [{"nictype": "bridged", "parent": "br-admin"}, {"network": "br-admin"}])
+def test_a_backup_chooses_no_bridge_of_the_host(server: Daemon, files: bytes, nic: dict[str, str]) -> None:
+    with pytest.raises(ApiError, match=r"device eth0 \(nic br-admin\)"):
+        server.ask("POST", URL, forged(files, "guest", {"devices": {"eth0": {"type": "nic", **nic}}}), HEADERS)
+
+
+def test_nobody_gives_a_host_name_that_lxc_would_trim(server: Daemon) -> None:
+    nic = {"type": "nic", "nictype": "p2p", "host_name": "evil0 "}
+    with pytest.raises(ApiError, match="Interface name contains invalid characters"):
+        server.post(URL, {"name": "trimmed", "source": {"type": "none"}, "devices": {"eth0": nic}})
+
+
 def test_a_backup_brings_no_crowd_of_nics(server: Daemon, files: bytes) -> None:
     """These would take all ports of the bridge. Some thousands more held up the daemon while it named them."""
     nics = {f"n{number}": {"type": "nic", "network": "lxdbr0"} for number in range(1023)}

@@ -3,7 +3,7 @@
 Owns that list, and the refusal of backups that bring any of it: who imports one has not written its configuration, and
 may not know. Who sets such a key does, and is let."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 
 from lxdnode.drivers.config import is_false, is_true, parse_integer
 from lxdnode.drivers.devices.disk import is_root
@@ -14,6 +14,7 @@ from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.containers.backups.format import Index, Saved
 from lxdnode.node.containers.records import Devices
 from lxdnode.node.errors import NodeError
+from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.store.documents import View
 
@@ -37,14 +38,13 @@ _WAITS = ("boot.autostart.delay", "boot.host_shutdown_timeout")
 _LONGEST = 3600
 """Seconds for which a container may keep the others from starting after a reboot, or the host from ending."""
 _PROCESSES, _IDS = "limits.processes", "security.idmap.size"
-_OWN_NICS = ("bridged", "p2p")
 _MOST_DEVICES = 64
 """A bridge has 1023 ports for all containers, and the daemon answers nobody while it names thousands of nics."""
 _STREAMS = "streams of ZFS (the kernel believes what they say)"
 
 
-def granted(config: Mapping[str, str], devices: Devices) -> list[str]:
-    """The keys and devices that give such rights, in words."""
+def granted(config: Mapping[str, str], devices: Devices, bridges: Set[str]) -> list[str]:
+    """The keys and devices that give such rights, in words. `bridges`: those that are meant for containers."""
     keys = [key for key in _KEYS if config.get(key)]
     keys += [key for key in _SWITCHES if is_true(config.get(key))]
     limits = (key for key in config if key.startswith(_KERNEL_LIMITS) and config[key])
@@ -54,7 +54,7 @@ def granted(config: Mapping[str, str], devices: Devices) -> list[str]:
     keys += [_PROCESSES] if _is_more(config.get(_PROCESSES, ""), usual_processes()) else []
     keys += [_IDS] if _is_more(config.get(_IDS, ""), SMALLEST_RANGE) else []
     keys += [f"{len(devices)} devices"] if len(devices) > _MOST_DEVICES else []
-    return keys + [_describe(name, device) for name, device in sorted(devices.items()) if not _is_harmless(device)]
+    return keys + [_describe(name, one) for name, one in sorted(devices.items()) if not _is_harmless(one, bridges)]
 
 
 def _is_more(value: str, most: int) -> bool:
@@ -64,17 +64,23 @@ def _is_more(value: str, most: int) -> bool:
         return False  # Whoever makes the container refuses it.
 
 
-def _is_harmless(device: Mapping[str, str]) -> bool:
-    """A `host_name` is not: firewalls trust interfaces by their names. And LXC trims one, so that we would tell another
-    interface than the one it makes to heed no router."""
-    device = wired(device)
-    if device.get("type") == "nic":
-        return device.get("nictype") in _OWN_NICS and not device.get("host_name")
-    return device.get("type") == "none" or is_root(device)
+def _is_harmless(device: Mapping[str, str], bridges: Set[str]) -> bool:
+    """A `host_name` is not: firewalls trust interfaces by their names."""
+    if device.get("type") != "nic":
+        return device.get("type") == "none" or is_root(device)
+    nic = wired(device)
+    is_meant = nic.get("nictype") == "p2p" or (nic.get("nictype") == "bridged" and nic.get("parent") in bridges)
+    return is_meant and not nic.get("host_name")
+
+
+def _bridges(view: View) -> set[str]:
+    """Our networks, and what every container is on. Another bridge of the host may lead to its management network."""
+    usual = map(wired, view.named(PROFILES, "default")[1].devices.values())
+    return {one.name for _, one in view.all(NETWORKS)} | {nic["parent"] for nic in usual if nic.get("parent")}
 
 
 def _describe(name: str, device: Mapping[str, str]) -> str:
-    values = (device.get(key, "") for key in ("source", "parent", "host_name", "listen", "connect"))
+    values = (device.get(key, "") for key in ("source", "network", "parent", "host_name", "listen", "connect"))
     what = " ".join(value for value in (device.get("type", ""), *values) if value)
     return f"device {name} ({what})"
 
@@ -82,7 +88,9 @@ def _describe(name: str, device: Mapping[str, str]) -> str:
 def check_backup(view: View, index: Index, saved: Iterable[Saved]) -> None:
     """Refuses a backup whose container, or a snapshot of it, would have such rights, also by a profile of ours that it
     chooses. NodeError that names them."""
-    found = dict.fromkeys(one for part in saved for one in (*granted(part.config, part.devices), *_chosen(view, part)))
+    bridges, found = _bridges(view), dict[str, None]()
+    for part in saved:
+        found |= dict.fromkeys((*granted(part.config, part.devices, bridges), *_chosen(view, part, bridges)))
     if index.optimized and index.backend == Zfs.name:
         found[_STREAMS] = None
     if found:
@@ -93,8 +101,8 @@ def check_backup(view: View, index: Index, saved: Iterable[Saved]) -> None:
         )
 
 
-def _chosen(view: View, saved: Saved) -> Iterator[str]:
+def _chosen(view: View, saved: Saved, bridges: Set[str]) -> Iterator[str]:
     """What profiles give, but for the one that every container has."""
     for _, profile in view.all(PROFILES):
         if profile.name in saved.profiles and profile.name != "default":
-            yield from (f"{one} of profile {profile.name}" for one in granted(profile.config, profile.devices))
+            yield from (f"{one} of profile {profile.name}" for one in granted(profile.config, profile.devices, bridges))
