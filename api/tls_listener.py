@@ -253,8 +253,6 @@ def make_context(pair: KeyPair, authority: str | None = None) -> SSL.Context:
         context.add_extra_chain_cert(certificate)
     context.use_privatekey(cast(EllipticCurvePrivateKey, load_pem_private_key(pair.key.encode(), None)))
     context.set_verify(SSL.VERIFY_PEER, lambda *_: True)
-    # A chain proves nothing here, and a stranger can make one of 100 KB that takes OpenSSL a second to look through.
-    context.set_verify_depth(0)
     refuse_dear(context)
     context.set_alpn_select_callback(_choose)
     if authority is not None:

@@ -13,6 +13,9 @@ MOST_CERTIFICATES = 40
 """Of one chain. On the dearest curves that have a name, a key takes a millisecond."""
 _FIELDS = (bytes.fromhex("2a8648ce3d0101"), bytes.fromhex("2a8648ce3d0102"))
 """The identifiers of the two kinds of field (RFC 3279 2.3.5): each curve that is spelled out has one."""
+_NO_ISSUER = -2
+"""The depth at which OpenSSL looks for no issuer: it takes one more than it is told, and -1 for its default. With a
+single one it compares each name of a certificate with each that the issuer excludes, which can take two seconds."""
 _HANDSHAKE, _CERTIFICATE, _HEAD = 22, 11, 4
 _ffi: Any = Binding.ffi
 _lib: Any = Binding.lib
@@ -20,7 +23,10 @@ _lib: Any = Binding.lib
 
 def refuse_dear(context: SSL.Context) -> None:
     """Has the handshakes of a context fail at a chain that is too dear. pyOpenSSL has no call for this, and its verify
-    callback comes too late. Rejected: a limit of bytes, since an honest chain has room for a dozen such keys."""
+    callback comes too late. Rejected: a limit of bytes, since an honest chain has room for a dozen such keys.
+
+    Of other chains only the first certificate is verified: for contexts that know the other side by its fingerprint."""
+    context.set_verify_depth(_NO_ISSUER)
     _lib.SSL_CTX_set_msg_callback(context._context, _CALLBACK)
 
 

@@ -11,18 +11,22 @@ from typing import Any, cast
 import pytest
 import trio
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 from OpenSSL import SSL
 
 from lxdnode.api.tls_listener import make_context
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.members.peers import dial
 from lxdnode.node.wire import keypair, web
+from lxdnode.node.wire.fingerprint import fingerprint_of
 from lxdnode.node.wire.tls import TLSStream
 
 CHEAP = 0.1
-"""Seconds of the processor; each of these had taken more than half a second."""
+"""Seconds of the processor; each of these had taken a quarter of a second or more."""
 VERSIONS = pytest.mark.parametrize("version", [SSL.TLS1_2_VERSION, SSL.TLS1_3_VERSION], ids=["1.2", "1.3"])
+STRANGER = keypair.make()
+AUTHORITY = {"551d13": bytes.fromhex("30030101ff")}
+"""The extension of a certificate that may issue others."""
 
 
 def der(tag: int, *parts: bytes) -> bytes:
@@ -66,13 +70,50 @@ def many_keys() -> list[x509.Certificate]:
     return [certificate(name("2b81040021"), key)] * 800
 
 
-def showing(chain: list[x509.Certificate], version: int) -> SSL.Context:
-    """What a stranger shakes hands with, as either side: an ordinary certificate, and `chain` behind it."""
-    pair, context = keypair.make(), SSL.Context(SSL.TLS_METHOD)
+def called(text: str) -> bytes:
+    return der(48, der(49, der(48, name("550403"), der(12, text.encode()))))
+
+
+def issued(subject: bytes, issuer: bytes, extensions: dict[str, bytes], key: bytes = b"") -> x509.Certificate:
+    """With a signature of RSA that is wrong; without a `key` it has that of `STRANGER`."""
+    own = load_pem_private_key(STRANGER.key.encode(), None).public_key()
+    public = key or own.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    signing = der(48, name("2a864886f70d01010b"), der(5))
+    dates = der(48, der(23, b"250101000000Z"), der(23, b"490101000000Z"))
+    more = der(0xA3, der(48, *(der(48, name(one), der(4, value)) for one, value in extensions.items())))
+    signed = der(48, der(0xA0, number(2)), number(1), signing, issuer, dates, subject, public, more)
+    return x509.load_der_x509_certificate(der(48, signed, signing, der(3, b"\0", b"U" * 384)))
+
+
+def many_names() -> list[x509.Certificate]:
+    """Each address of the first is compared with each that its issuer excludes, which is decoded anew each time."""
+    address = der(0xA0, name("2b06010505070809"), der(0xA0, der(12, b"a@b")))
+    excluded = der(48, der(0x81, b"xn--" + "".join(chr(256 + one * 7 % 20) for one in range(120)).encode("punycode")))
+    return [
+        issued(called("0"), called("1"), {"551d11": der(48, address * 2400)}),
+        issued(called("1"), called("2"), AUTHORITY | {"551d1e": der(48, der(0xA1, excluded * 340))}, slow_key()),
+    ]
+
+
+def slow_key() -> bytes:
+    """Of RSA, with a long exponent: a signature takes longer to check than to make."""
+    modulus = 2**3072 - 2**1500 - 1
+    numbers = der(48, number(modulus), number(modulus - 2))
+    return der(48, der(48, name("2a864886f70d010101"), der(5)), der(3, b"\0", numbers))
+
+
+def long_exponents() -> list[x509.Certificate]:
+    key = slow_key()
+    return [issued(called(str(one)), called(str(one + 1)), AUTHORITY, key if one else b"") for one in range(40)]
+
+
+def showing(chain: list[x509.Certificate], version: int, first: x509.Certificate | None = None) -> SSL.Context:
+    """What a stranger shakes hands with, as either side: `first` or an ordinary certificate, and `chain` behind it."""
+    context = SSL.Context(SSL.TLS_METHOD)
     context.set_max_proto_version(version)
     context.set_cipher_list(b"DEFAULT:@SECLEVEL=0")
-    context.use_certificate(x509.load_der_x509_certificate(pair.der))
-    context.use_privatekey(cast(Any, load_pem_private_key(pair.key.encode(), None)))
+    context.use_certificate(first or x509.load_der_x509_certificate(STRANGER.der))
+    context.use_privatekey(cast(Any, load_pem_private_key(STRANGER.key.encode(), None)))
     for one in chain:
         context.add_extra_chain_cert(one)
     return context
@@ -133,4 +174,33 @@ async def test_dear_keys_of_an_image_server_do_not_hold_the_loop(version: int) -
         began = time.thread_time()
         with pytest.raises(trio.BrokenResourceError, match="expected 00"):
             await web.connect_tls("127.0.0.1", port, "00")
+        assert time.thread_time() - began < CHEAP
+
+
+@VERSIONS
+async def test_a_client_is_not_compared_with_its_issuer(version: int) -> None:
+    first, *chain = many_names()
+    ours, theirs = (trio.SocketStream(trio.socket.from_stdlib_socket(end)) for end in socket.socketpair())
+    accepted = TLSStream(ours, make_context(keypair.make()))
+    async with theirs, trio.open_nursery() as nursery, accepted:
+        nursery.start_soon(shake, TLSStream(theirs, showing(chain, version, first), dialled=True))
+        began = time.thread_time()
+        await accepted.do_handshake(at_once)
+        assert time.thread_time() - began < CHEAP
+        assert accepted.certificate == first.public_bytes(Encoding.DER)
+
+
+@VERSIONS
+@pytest.mark.parametrize("chain", [many_names, long_exponents])
+async def test_who_is_at_the_address_of_a_member_is_known_by_its_first_certificate_alone(
+    tmp_path: Path, chain: Callable[[], list[x509.Certificate]], version: int
+) -> None:
+    keypair.load_or_make(tmp_path, "server")
+    first, *others = chain()
+    context, shown = showing(others, version, first), fingerprint_of(first.public_bytes(Encoding.DER))
+    async with serving(context) as port, serving(context) as again:
+        began = time.thread_time()
+        with pytest.raises(Unavailable, match=f"it shows the certificate {shown}"):
+            await dial(tmp_path, f"127.0.0.1:{port}", {"00"})
+        await trio.aclose_forcefully(await dial(tmp_path, f"127.0.0.1:{again}", {shown}))
         assert time.thread_time() - began < CHEAP
