@@ -24,6 +24,10 @@ from lxdnode.node.wire.tls import Records
 _DIAL_LIMIT = 10.0
 _SILENCE = 60.0
 """Seconds for which a server may say nothing while it is to answer: no download waits for ever."""
+_HANDSHAKE_BYTES = 24 * 2**10
+"""That a server may send in its handshake; usual are 3 to 8 KiB. The memory that the system's OpenSSL takes for a
+certificate can grow with the square of its size: 120 MB at this one, 500 at twice as much. The loop stands while it is
+freed."""
 _REDIRECTS = 10
 _PLAIN = "%/:?#[]@!$&'()*+,;=~"
 """What may stand in a path or query as it is."""
@@ -82,14 +86,17 @@ async def _secure(raw: trio.abc.Stream, host: str, pin: str) -> trio.SSLStream[R
 
 
 async def _shake_hands(stream: trio.SSLStream[Records]) -> None:
-    """In threads, which trio's own handshake has not: the keys of a server may take a minute to read (`chains.py`), and
-    Python's `ssl` cannot refuse them before."""
+    """In threads, which trio's own handshake has not: the keys of a server may take seconds to read (`chains.py`), and
+    Python's `ssl` cannot refuse them before. trio.BrokenResourceError when it fails, or is too long."""
+    size = 0
     while not await trio.to_thread.run_sync(_shake, stream._ssl_object, abandon_on_cancel=True):
         await stream.transport_stream.send_all(stream._outgoing.read())
         if records := await stream.transport_stream.receive_some():
-            stream._incoming.write(records)
+            size += stream._incoming.write(records)
         else:
             stream._incoming.write_eof()
+        if size > _HANDSHAKE_BYTES:
+            raise trio.BrokenResourceError(f"its TLS handshake has more than {_HANDSHAKE_BYTES} bytes")
     await stream.do_handshake()  # It only sends what is left.
 
 

@@ -204,3 +204,27 @@ async def test_who_is_at_the_address_of_a_member_is_known_by_its_first_certifica
             await dial(tmp_path, f"127.0.0.1:{port}", {"00"})
         await trio.aclose_forcefully(await dial(tmp_path, f"127.0.0.1:{again}", {shown}))
         assert time.thread_time() - began < CHEAP
+
+
+def many_lists(size: int) -> x509.Certificate:
+    """It names lists of revoked certificates, for each of which the system's OpenSSL copies the name of its issuer."""
+    part = der(48, name("55"), der(12, b"a"))
+    lists = der(48, der(48, der(0xA0, der(0xA1, part))) * size)
+    return issued(called("0"), der(48, der(49, part) * size), {"551d1f": lists})
+
+
+@VERSIONS
+async def test_a_huge_certificate_of_an_image_server_is_not_read(version: int) -> None:
+    """This one had taken 200 MB, and the loop stood while they were freed."""
+    async with serving(showing([], version, many_lists(1400))) as port:
+        with pytest.raises(trio.BrokenResourceError, match="handshake has more than"):
+            await web.connect_tls("127.0.0.1", port, "00")
+
+
+@VERSIONS
+async def test_an_image_server_may_have_hundreds_of_names(version: int) -> None:
+    names = der(48, *(der(0x82, b"mirror-%d.images.example.org" % one) for one in range(600)))
+    first = issued(called("0"), called("1"), {"551d11": names})
+    async with serving(showing([], version, first)) as port:
+        pin = fingerprint_of(first.public_bytes(Encoding.DER))
+        await trio.aclose_forcefully(await web.connect_tls("127.0.0.1", port, pin))
