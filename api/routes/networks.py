@@ -27,7 +27,7 @@ from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.networks import rules, users
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.networks.records import Network as Record
-from lxdnode.node.store.documents import View
+from lxdnode.node.store.documents import Draft, View
 
 
 @route("GET", "/1.0/networks", extension="network", answer=list[Network])
@@ -145,7 +145,14 @@ async def _change(call: Call, *, merges: bool) -> Response:
         description = record.description if description is None else description
         config = rules.shown_config(view, record, call.node.member, target) | config
     config = await call.parts.networks.complete(config, is_new=False)
-    await call.parts.networks.change(id, description or "", config, target, call.caller.author)
+    member = target or call.node.member
+
+    def rule(draft: Draft) -> bool:
+        return rules.replace(draft, id, description or "", config, member, is_target=target is not None)
+
+    async with call.parts.networks.repeatable(record.name, rule):
+        if await call.transact(rule):
+            await call.parts.networks.await_in_force(id)
     return empty()
 
 

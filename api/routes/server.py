@@ -89,5 +89,7 @@ async def _change(call: Call, replace: bool) -> Response:
     if (target := call.other_target(await call.view())) is not None:
         return forward(call, target)
     call.match(etag_of(render(call.node.settings.all())))
-    await call.parts.configuration.change(body.config or {}, replace, call.caller.author, call.request)
+    await call.parts.configuration.change(
+        body.config or {}, replace, call.caller.author, call.request, call.transaction
+    )
     return empty()

@@ -162,20 +162,6 @@ class Networks(Keeper[Network]):
         if name in await trio.to_thread.run_sync(interfaces.names):
             raise Invalid("The network already exists")
 
-    async def change(
-        self, id: str, description: str, config: Mapping[str, str], target: int | None, author: str
-    ) -> None:
-        """Gives a network another configuration, of `target` alone if there is one, and waits until it is in force; the
-        old one is put back when it cannot be. NodeError naming who failed."""
-        me = target or self._node.member
-        acts = await self._node.store.transact(
-            lambda draft: rules.replace(draft, id, description, config, me, is_target=target is not None),
-            author=author,
-            request=f"change network {self._name(id)}",
-        )
-        if acts:
-            await self.await_in_force(id)
-
     async def rename(self, name: str, new: str, author: str) -> None:
         """Gives a network another name: it is stopped, its files move, and it is started under the new name."""
         view = self._node.store.view()

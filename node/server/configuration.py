@@ -35,9 +35,11 @@ class Configuration:
         self._node = node
         self._listener = listener
 
-    async def change(self, values: Mapping[str, Any], replace: bool, author: str, request: str) -> None:
+    async def change(
+        self, values: Mapping[str, Any], replace: bool, author: str, request: str, transaction: str | None = None
+    ) -> None:
         """Changes all of the configuration (`replace`), or the given keys, and acts on it. An address that cannot be
-        bound, or that no member could reach, changes nothing."""
+        bound, or that no member could reach, changes nothing. `transaction`: as of `Store.transact`."""
         password = values.get(PASSWORD)
         hashed = (
             await trio.to_thread.run_sync(hash_password, password) if isinstance(password, str) and password else ""
@@ -45,7 +47,10 @@ class Configuration:
         stored = rules.check(values, hashed)
         async with self._node.locks.hold("configuration", request), self._listening(stored, replace):
             await self._node.store.transact(
-                lambda draft: self._write(draft, values, hashed, replace), author=author, request=request
+                lambda draft: self._write(draft, values, hashed, replace),
+                author=author,
+                request=request,
+                transaction=transaction,
             )
 
     @asynccontextmanager

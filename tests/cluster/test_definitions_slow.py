@@ -79,3 +79,16 @@ def test_a_repeated_request_for_what_was_taken_back_is_no_success(server: Daemon
         within(10, "no such bridge is there", lambda: "/1.0/networks/again0" not in server.get("/1.0/networks"))
         with pytest.raises(ApiError, match=words):
             server.ask("POST", "/1.0/networks", network, id)
+
+
+def test_a_repeated_change_does_not_undo_a_later_one(server: Daemon) -> None:
+    server.post("/1.0/networks", {"name": "twice0", "config": {"ipv4.address": "none", "ipv6.address": "none"}})
+    found = []
+    for path, key in ("/1.0/networks/twice0", "user.by"), ("/1.0", "core.https_allowed_origin"):
+        id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
+        for _ in range(2):
+            server.ask("PATCH", path, {"config": {key: "first"}}, id)
+        server.patch(path, {"config": {key: "later"}})
+        server.request("PATCH", path, {"config": {key: "first"}}, id)
+        found.append(server.get(path)["config"][key])
+    assert found == ["later", "later"]
