@@ -182,6 +182,11 @@ class App(QuartTrio):
             return _unknown_method("HEAD")
         if not is_known and "transfer-encoding" in call.headers:
             raise Invalid("A body in chunks is taken from trusted clients only: send its Content-Length")
+        if call.method != "GET" and not route.once and call.transaction:
+            raise Invalid(
+                f"Nothing was changed now: {call.request} takes no X-LXD-Node-Transaction, and would be done again. "
+                "Look whether it was done before, and ask without the header if not"
+            )
         return None
 
     async def _run(self, route: Route, call: Call) -> Response:

@@ -23,7 +23,7 @@ async def list_aliases(call: Call) -> Response:
     return sync([_render(record) if call.recursion else _url(record.name) for record in found])
 
 
-@route("POST", "/1.0/images/aliases", body=AliasesPost)
+@route("POST", "/1.0/images/aliases", body=AliasesPost, once=True)
 async def create_alias(call: Call) -> Response:
     """Gives an image a name; the target may be the beginning of a fingerprint."""
     body = await call.json(AliasesPost)
@@ -41,19 +41,19 @@ async def show_alias(call: Call) -> Response:
     return sync(_render(record), etag=etag_of(_render(record)))
 
 
-@route("PUT", "/1.0/images/aliases/<path:name>", body=AliasPut)
+@route("PUT", "/1.0/images/aliases/<path:name>", body=AliasPut, once=True)
 async def replace_alias(call: Call) -> Response:
     """Replaces target and description."""
     return await _change(call, merges=False)
 
 
-@route("PATCH", "/1.0/images/aliases/<path:name>", extension="patch", body=AliasPut)
+@route("PATCH", "/1.0/images/aliases/<path:name>", extension="patch", body=AliasPut, once=True)
 async def patch_alias(call: Call) -> Response:
     """Replaces what is given."""
     return await _change(call, merges=True)
 
 
-@route("POST", "/1.0/images/aliases/<path:name>", body=AliasPost)
+@route("POST", "/1.0/images/aliases/<path:name>", body=AliasPost, once=True)
 async def rename_alias(call: Call) -> Response:
     """Gives an alias another name."""
     body = await call.json(AliasPost)
@@ -61,7 +61,7 @@ async def rename_alias(call: Call) -> Response:
     return created(_url(body.name))
 
 
-@route("DELETE", "/1.0/images/aliases/<path:name>")
+@route("DELETE", "/1.0/images/aliases/<path:name>", once=True)
 async def delete_alias(call: Call) -> Response:
     """Removes an alias; its image stays."""
     await call.transact(lambda draft: rules.remove_alias(draft, call.arguments["name"]))

@@ -22,7 +22,7 @@ async def list_certificates(call: Call) -> Response:
     return sync([_url(fingerprint) for fingerprint, _record in view.all(CERTIFICATES)])
 
 
-@route("POST", "/1.0/certificates", guest=True, body=CertificatesPost)
+@route("POST", "/1.0/certificates", guest=True, body=CertificatesPost, once=True)
 async def add_certificate(call: Call) -> Response:
     """Trusts a certificate: the one in the body, else the caller's own. Untrusted callers need the trust password."""
     body = await call.json(CertificatesPost)
@@ -53,14 +53,14 @@ async def show_certificate(call: Call) -> Response:
     return sync(shown, etag=etag_of(shown))
 
 
-@route("PUT", "/1.0/certificates/<fingerprint>", extension="certificate_update", body=CertificatePut)
+@route("PUT", "/1.0/certificates/<fingerprint>", extension="certificate_update", body=CertificatePut, once=True)
 async def replace_certificate(call: Call) -> Response:
     """Replaces name and type."""
     body = await call.json(CertificatePut)
     return await _change(call, body.name or "", body.type or "")
 
 
-@route("PATCH", "/1.0/certificates/<fingerprint>", extension="certificate_update", body=CertificatePut)
+@route("PATCH", "/1.0/certificates/<fingerprint>", extension="certificate_update", body=CertificatePut, once=True)
 async def patch_certificate(call: Call) -> Response:
     """Replaces what is given."""
     body = await call.json(CertificatePut)
@@ -77,7 +77,7 @@ async def _change(call: Call, name: str | None, kind: str | None) -> Response:
     return empty()
 
 
-@route("DELETE", "/1.0/certificates/<fingerprint>")
+@route("DELETE", "/1.0/certificates/<fingerprint>", once=True)
 async def delete_certificate(call: Call) -> Response:
     """Ends the trust at once."""
     await call.transact(lambda draft: rules.remove(draft, call.arguments["fingerprint"]))

@@ -98,7 +98,7 @@ async def show_member(call: Call) -> Response:
     return sync(shown, etag=etag_of(shown))
 
 
-@route("POST", "/1.0/cluster/members/<name>", extension="clustering", body=MemberPost)
+@route("POST", "/1.0/cluster/members/<name>", extension="clustering", body=MemberPost, once=True)
 async def rename_member(call: Call) -> Response:
     """Gives a member another name."""
     body = await call.json(MemberPost)

@@ -222,13 +222,13 @@ async def show_image(call: Call) -> Response:
     return sync(_render(view, fingerprint, record), etag=_etag(record))
 
 
-@route("PUT", "/1.0/images/<fingerprint>", body=ImagePut)
+@route("PUT", "/1.0/images/<fingerprint>", body=ImagePut, once=True)
 async def replace_image(call: Call) -> Response:
     """Replaces auto_update, public and properties; an absent one is off or empty."""
     return await _change(call, merges=False)
 
 
-@route("PATCH", "/1.0/images/<fingerprint>", extension="patch", body=ImagePut)
+@route("PATCH", "/1.0/images/<fingerprint>", extension="patch", body=ImagePut, once=True)
 async def patch_image(call: Call) -> Response:
     """Lays properties over by key; what is absent stays."""
     return await _change(call, merges=True)

@@ -46,7 +46,7 @@ async def list_networks(call: Call) -> Response:
     )
 
 
-@route("POST", "/1.0/networks", extension="network", target=True, body=NetworksPost)
+@route("POST", "/1.0/networks", extension="network", target=True, body=NetworksPost, once=True)
 async def create_network(call: Call) -> Response:
     """Makes a network on every member, or with `target` names a member for one that is made later."""
     body = await call.json(NetworksPost)
@@ -78,13 +78,13 @@ async def show_network(call: Call) -> Response:
     return sync(found, etag=etag_of([found.name, False, found.type, "", {}]))
 
 
-@route("PUT", "/1.0/networks/<name>", extension="network", target=True, body=NetworkPut)
+@route("PUT", "/1.0/networks/<name>", extension="network", target=True, body=NetworkPut, once=True)
 async def replace_network(call: Call) -> Response:
     """Replaces description and config; an absent one becomes empty."""
     return await _change(call, merges=False)
 
 
-@route("PATCH", "/1.0/networks/<name>", extension="network", target=True, body=NetworkPut)
+@route("PATCH", "/1.0/networks/<name>", extension="network", target=True, body=NetworkPut, once=True)
 async def patch_network(call: Call) -> Response:
     """Lays config over by key; what is absent stays."""
     return await _change(call, merges=True)
@@ -98,7 +98,7 @@ async def rename_network(call: Call) -> Response:
     return created(_url(body.name))
 
 
-@route("DELETE", "/1.0/networks/<name>", extension="network")
+@route("DELETE", "/1.0/networks/<name>", extension="network", once=True)
 async def delete_network(call: Call) -> Response:
     """Deletes a network that no container uses, on every member."""
     id = await call.transact(lambda draft: rules.remove(draft, call.arguments["name"]))

@@ -31,7 +31,7 @@ async def list_profiles(call: Call) -> Response:
     return sync([_url(record.name) for _id, record in found])
 
 
-@route("POST", "/1.0/profiles", body=ProfilesPost)
+@route("POST", "/1.0/profiles", body=ProfilesPost, once=True)
 async def create_profile(call: Call) -> Response:
     """Makes a profile."""
     body = await call.json(ProfilesPost)
@@ -48,19 +48,19 @@ async def show_profile(call: Call) -> Response:
     return sync(_render(view, id, record), etag=_etag(record))
 
 
-@route("PUT", "/1.0/profiles/<name>", body=ProfilePut)
+@route("PUT", "/1.0/profiles/<name>", body=ProfilePut, once=True)
 async def replace_profile(call: Call) -> Response:
     """Replaces description, config and devices; an absent one becomes empty."""
     return await _change(call, lambda record, body: (body.description or "", body.config or {}, body.devices or {}))
 
 
-@route("PATCH", "/1.0/profiles/<name>", extension="patch", body=ProfilePut)
+@route("PATCH", "/1.0/profiles/<name>", extension="patch", body=ProfilePut, once=True)
 async def patch_profile(call: Call) -> Response:
     """Lays config over by key and devices by name; what is absent stays."""
     return await _change(call, _merged)
 
 
-@route("POST", "/1.0/profiles/<name>", body=ProfilePost)
+@route("POST", "/1.0/profiles/<name>", body=ProfilePost, once=True)
 async def rename_profile(call: Call) -> Response:
     """Gives the profile another name."""
     body = await call.json(ProfilePost)
@@ -68,7 +68,7 @@ async def rename_profile(call: Call) -> Response:
     return created(_url(body.name))
 
 
-@route("DELETE", "/1.0/profiles/<name>")
+@route("DELETE", "/1.0/profiles/<name>", once=True)
 async def delete_profile(call: Call) -> Response:
     """Deletes a profile that nobody uses."""
     await call.transact(lambda draft: rules.remove(draft, call.arguments["name"]))

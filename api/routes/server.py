@@ -57,13 +57,13 @@ def _environment(call: Call) -> dict[str, Any]:
     )
 
 
-@route("PUT", "/1.0", target=True, body=ServerPut)
+@route("PUT", "/1.0", target=True, body=ServerPut, once=True)
 async def replace_configuration(call: Call) -> Response:
     """Replaces the configuration; a key that is absent goes back to its default."""
     return await _change(call, replace=True)
 
 
-@route("PATCH", "/1.0", extension="patch", target=True, body=ServerPut)
+@route("PATCH", "/1.0", extension="patch", target=True, body=ServerPut, once=True)
 async def patch_configuration(call: Call) -> Response:
     """Changes the given keys."""
     return await _change(call, replace=False)

@@ -29,7 +29,7 @@ async def list_pools(call: Call) -> Response:
     return sync([_url(record.name) for _id, record in found])
 
 
-@route("POST", "/1.0/storage-pools", extension="storage", target=True, body=PoolsPost)
+@route("POST", "/1.0/storage-pools", extension="storage", target=True, body=PoolsPost, once=True)
 async def create_pool(call: Call) -> Response:
     """Makes a pool on every member, or with `target` names a member for one that is made later."""
     body = await call.json(PoolsPost)
@@ -56,19 +56,19 @@ async def show_pool(call: Call) -> Response:
     return sync(_render(call, view, id, record, target), etag=_etag(call, view, record, target))
 
 
-@route("PUT", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut)
+@route("PUT", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut, once=True)
 async def replace_pool(call: Call) -> Response:
     """Replaces description and config; an absent one becomes empty. With `target`: the keys of that member."""
     return await _change(call, merges=False)
 
 
-@route("PATCH", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut)
+@route("PATCH", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut, once=True)
 async def patch_pool(call: Call) -> Response:
     """Lays config over by key; what is absent stays."""
     return await _change(call, merges=True)
 
 
-@route("DELETE", "/1.0/storage-pools/<name>", extension="storage")
+@route("DELETE", "/1.0/storage-pools/<name>", extension="storage", once=True)
 async def delete_pool(call: Call) -> Response:
     """Deletes a pool that nobody uses, on every member."""
     _id, record = (await call.view()).named(POOLS, call.arguments["name"])

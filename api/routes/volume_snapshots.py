@@ -57,14 +57,14 @@ async def show_volume_snapshot(call: Call) -> Response:
     raise NotFound(f"Snapshot '{name}' of volume '{call.arguments['name']}' not found")
 
 
-@route("PUT", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotPut)
+@route("PUT", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotPut, once=True)
 async def replace_volume_snapshot(call: Call) -> Response:
     """Replaces description and expiry; an absent one becomes empty."""
     body = await call.json(VolumeSnapshotPut)
     return await _change(call, VolumeSnapshotPut(body.description or "", body.expires_at or moment(FIRST)))
 
 
-@route("PATCH", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotPut)
+@route("PATCH", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotPut, once=True)
 async def patch_volume_snapshot(call: Call) -> Response:
     """Changes description or expiry; what is absent stays."""
     return await _change(call, await call.json(VolumeSnapshotPut))

@@ -74,6 +74,16 @@ def test_a_change_repeated_under_its_transaction_id_is_done_once(cluster: Cluste
         cluster[1].ask("POST", "/1.0/profiles", {"name": "x"}, {"X-LXD-Node-Transaction": "not one"})
 
 
+def test_a_change_that_would_be_done_again_refuses_a_transaction_id(cluster: Cluster) -> None:
+    """It was ignored: the repeat undid what others had changed meanwhile."""
+    url, id = "/1.0/containers/again", {"X-LXD-Node-Transaction": cluster[2].get("/internal/transaction")}
+    cluster[1].post("/1.0/containers", {"name": "again", "source": {"type": "none"}, "config": {"user.by": "others"}})
+    with pytest.raises(ApiError, match="takes no X-LXD-Node-Transaction") as refused:
+        cluster[2].ask("PATCH", url, {"config": {"user.by": "repeat"}}, id)
+    assert refused.value.code == 400 and cluster[1].get(url)["config"]["user.by"] == "others"
+    cluster[1].delete(url)
+
+
 def test_the_words_for_unknown_members_and_targets_are_lxds(cluster: Cluster) -> None:
     with pytest.raises(ApiError, match="^Node 'm9' not found$") as missing:
         cluster[1].get("/1.0/cluster/members/m9")
