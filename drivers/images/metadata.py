@@ -87,14 +87,24 @@ def decode(text: bytes) -> Metadata:
 def load_plain(text: bytes) -> Any:
     """What YAML of strangers says (of images, of backups), in maps, lists and texts: a version 18.04 is no number, and
     the types that the caller converts it to say what is meant. yaml.YAMLError for wrong text, for one that says more
-    than MOST things, and for aliases: a few lines of them stand for more than any host can walk through, and nobody's
-    tools write them here. It may take a second or two: call it from a worker thread."""
+    than MOST things, and for aliases and %TAG: a few lines of them stand for more than any host can walk through, and
+    nobody's tools write them here. It may take a second or two: call it from a worker thread."""
+    _refuse_tag_directives(text)
     for number, event in enumerate(yaml.parse(text, Loader=yaml.CBaseLoader)):
         if isinstance(event, yaml.AliasEvent):
             raise yaml.YAMLError("aliases are not taken: write out what they stand for")
         if number > MOST:
             raise yaml.YAMLError(f"it says more than {MOST} things")
     return yaml.load(text, Loader=yaml.CBaseLoader)
+
+
+def _refuse_tag_directives(text: bytes) -> None:
+    """By tokens: before the parser tells of the first, it has compared all with each other, and no other thread ran."""
+    for number, token in enumerate(yaml.scan(text, Loader=yaml.CBaseLoader)):
+        if isinstance(token, yaml.DirectiveToken) and token.name == "TAG":
+            raise yaml.YAMLError("%TAG is not taken: leave it out")
+        if number > 3 * MOST:  # A thing comes with a comma or a colon, or both.
+            raise yaml.YAMLError(f"it says more than {MOST} things")
 
 
 def encode(metadata: Metadata) -> bytes:

@@ -31,3 +31,19 @@ def test_aliases_are_refused_wherever_strangers_send_yaml() -> None:
     with pytest.raises(Invalid, match="^Could not parse the backup's backup.yaml: aliases are not taken"):
         backup_format.read_description(bomb("container"))
     assert time.monotonic() - started < 1
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("before", ["", "a: b\n...\n"])
+def test_directives_for_tags_are_refused_before_they_are_followed(encoding: str, before: str) -> None:
+    """Each value gets a copy of the long one: a megabyte can stand for gigabytes. Many are compared with each other,
+    while no other thread runs."""
+    long = f"%TAG ! {'a' * 10_000}\n--- [{'!x a,' * 1000}]"
+    many = "".join(f"%TAG !{number}! a\n" for number in range(20_000)) + "--- a"
+    for text in (long, many):
+        with pytest.raises(yaml.YAMLError, match="%TAG is not taken"):
+            metadata.load_plain((before + text).encode(encoding))
+
+
+def test_a_text_may_speak_of_such_a_directive() -> None:
+    assert metadata.load_plain(b"%YAML 1.1\n---\na: |\n  %TAG ! b\nc: !!str d\n") == {"a": "%TAG ! b\n", "c": "d"}
