@@ -123,3 +123,11 @@ def test_no_text_reaches_python_or_takes_more_than_its_share(text: str) -> None:
         render(text, VARIABLES)
     assert render("{{ '" + "<" * 500000 + "'|striptags|length }}", VARIABLES) == "500000"
     assert render("{{ map.__class__ }}{{ name.upper }}{{ list.append }}", VARIABLES) == ""
+
+
+@pytest.mark.parametrize("value", ["holder", "holder.long|split:'z'"])
+def test_a_long_text_counts_also_in_a_map_or_a_list(value: str) -> None:
+    """It counted as one element: a template took minutes, and nobody could stop or delete its container meanwhile."""
+    text = f"{{% set x = {value} %}}{{% for a in 'x'|ljust:200 %}}{{{{ x|wordcount }}}}{{% endfor %}}"
+    with pytest.raises(TemplateError, match="steps"):
+        render(text, {"holder": {"long": "ab " * 300_000}})

@@ -50,10 +50,8 @@ class Rendering:
         self._parts.append(text)
 
     def step(self, value: Any = None) -> None:
-        """Counts one more tag or variable, and the size of a value that is worked on. Each element of a list is an
-        object, which takes as much memory as a hundred characters."""
-        size = len(value) if isinstance(value, str | list | Mapping) else 0
-        self._steps += 1 + size // (10 if isinstance(value, list) else 1000)
+        """Counts one more tag or variable, and the size of a value that is worked on."""
+        self._steps += 1 + _size(value) // 1000
         if self._steps > _STEPS:
             raise TemplateError(f"it takes more than {_STEPS} steps")
 
@@ -75,6 +73,18 @@ class Rendering:
             return self.text
         finally:
             self._parts = outer
+
+
+def _size(value: Any) -> int:
+    """The characters of a value, with all that is in it. Each element of a list or a map is an object, which takes as
+    much memory as a hundred characters."""
+    if isinstance(value, str):
+        return len(value)
+    if isinstance(value, list):
+        return 100 * len(value) + sum(map(_size, value))
+    if isinstance(value, Mapping):
+        return 100 * len(value) + sum(map(len, value)) + sum(map(_size, value.values()))
+    return 0
 
 
 def shown(value: Any) -> str:
