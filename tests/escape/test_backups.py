@@ -140,6 +140,23 @@ def test_a_backup_chooses_no_bridge_of_the_host(server: Daemon, files: bytes, ni
         server.ask("POST", URL, forged(files, "guest", {"devices": {"eth0": {"type": "nic", **nic}}}), HEADERS)
 
 
+@pytest.mark.parametrize("nictype", ["bridged", "macvlan"])
+def test_a_backup_chooses_no_vlan_of_the_host(server: Daemon, files: bytes, nictype: str) -> None:
+    """A port of Open vSwitch without a VLAN is in all of them."""
+    usual = server.get("/1.0/profiles/default")
+    nic = {"type": "nic", "nictype": "bridged", "parent": "br-trunk"}
+    server.patch("/1.0/profiles/default", {"devices": {"eth1": nic | {"nictype": nictype, "vlan": "100"}}})
+    try:
+        for vlan in ({"vlan": "10"}, {"vlan": "0"}, {}):
+            with pytest.raises(ApiError, match=r"device eth1 \(nic br-trunk"):
+                server.ask("POST", URL, forged(files, "hopper", {"devices": {"eth1": nic | vlan}}), HEADERS)
+        if nictype == "bridged":
+            server.ask("POST", URL, forged(files, "hopper", {"devices": {"eth1": nic | {"vlan": "100"}}}), HEADERS)
+    finally:
+        server.lxc("delete", "hopper", check=False)
+        server.put("/1.0/profiles/default", usual)
+
+
 def test_nobody_gives_a_host_name_that_lxc_would_trim(server: Daemon) -> None:
     nic = {"type": "nic", "nictype": "p2p", "host_name": "evil0 "}
     with pytest.raises(ApiError, match="Interface name contains invalid characters"):

@@ -41,10 +41,12 @@ _PROCESSES, _IDS = "limits.processes", "security.idmap.size"
 _MOST_DEVICES = 64
 """A bridge has 1023 ports for all containers, and the daemon answers nobody while it names thousands of nics."""
 _STREAMS = "streams of ZFS (the kernel believes what they say)"
+Bridges = Set[tuple[str, str | None]]
+"""(bridge, VLAN) of the places that are meant for containers. The VLAN is "" for none, None for any."""
 
 
-def granted(config: Mapping[str, str], devices: Devices, bridges: Set[str]) -> list[str]:
-    """The keys and devices that give such rights, in words. `bridges`: those that are meant for containers."""
+def granted(config: Mapping[str, str], devices: Devices, bridges: Bridges) -> list[str]:
+    """The keys and devices that give such rights, in words."""
     keys = [key for key in _KEYS if config.get(key)]
     keys += [key for key in _SWITCHES if is_true(config.get(key))]
     limits = (key for key in config if key.startswith(_KERNEL_LIMITS) and config[key])
@@ -64,24 +66,32 @@ def _is_more(value: str, most: int) -> bool:
         return False  # Whoever makes the container refuses it.
 
 
-def _is_harmless(device: Mapping[str, str], bridges: Set[str]) -> bool:
+def _is_harmless(device: Mapping[str, str], bridges: Bridges) -> bool:
     """A `host_name` is not: firewalls trust interfaces by their names."""
     if device.get("type") != "nic":
         return device.get("type") == "none" or is_root(device)
     nic = wired(device)
-    is_meant = nic.get("nictype") == "p2p" or (nic.get("nictype") == "bridged" and nic.get("parent") in bridges)
+    bridge, vlan = _place(nic)
+    is_known = (bridge, vlan) in bridges or (bridge, None) in bridges
+    is_meant = nic.get("nictype") == "p2p" or (nic.get("nictype") == "bridged" and is_known)
     return is_meant and not nic.get("host_name")
 
 
-def _bridges(view: View) -> set[str]:
-    """Our networks, and what every container is on. Another bridge of the host may lead to its management network."""
+def _place(nic: Mapping[str, str]) -> tuple[str, str]:
+    return nic.get("parent", ""), nic.get("vlan", "").lstrip("0")
+
+
+def _bridges(view: View) -> Bridges:
+    """Our networks, and what every container is on. Another bridge of the host may lead to its management network, and
+    so may another VLAN. A port of Open vSwitch without a VLAN is in all of them."""
     usual = map(wired, view.named(PROFILES, "default")[1].devices.values())
-    return {one.name for _, one in view.all(NETWORKS)} | {nic["parent"] for nic in usual if nic.get("parent")}
+    return {(one.name, None) for _, one in view.all(NETWORKS)} | {_place(nic) for nic in usual if nic.get("parent")}
 
 
 def _describe(name: str, device: Mapping[str, str]) -> str:
     values = (device.get(key, "") for key in ("source", "network", "parent", "host_name", "listen", "connect"))
-    what = " ".join(value for value in (device.get("type", ""), *values) if value)
+    vlan = f"vlan {device['vlan']}" if device.get("vlan") else ""
+    what = " ".join(value for value in (device.get("type", ""), *values, vlan) if value)
     return f"device {name} ({what})"
 
 
@@ -101,7 +111,7 @@ def check_backup(view: View, index: Index, saved: Iterable[Saved]) -> None:
         )
 
 
-def _chosen(view: View, saved: Saved, bridges: Set[str]) -> Iterator[str]:
+def _chosen(view: View, saved: Saved, bridges: Bridges) -> Iterator[str]:
     """What profiles give, but for the one that every container has."""
     for _, profile in view.all(PROFILES):
         if profile.name in saved.profiles and profile.name != "default":
