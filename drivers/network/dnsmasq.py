@@ -22,6 +22,8 @@ from lxdnode.drivers.network.keys import NETWORK, is_set
 from lxdnode.drivers.runtime import process
 
 _USERS = ("lxd", "nobody")
+_DIGITS = 8
+"""More than any pid has, and too few for a number that the kernel cannot be asked about."""
 
 
 @dataclass(frozen=True)
@@ -198,12 +200,22 @@ def host_files(config: Mapping[str, str], hosts: Iterable[Host]) -> dict[str, st
     return {name: ",".join(macs + words) + "\n" for name, (macs, words) in files.items()}
 
 
+def _noted(pid_file: Path) -> int:
+    """The number in a pid file. OSError, ValueError. dnsmasq gives the file to its account, under which others may run
+    too: they choose its size, and by a lease how long it takes to open."""
+    file = os.open(pid_file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    try:
+        return int(os.read(file, _DIGITS))
+    finally:
+        os.close(file)
+
+
 def _running(directory: Path) -> list[str] | None:
     """The command line of a network's dnsmasq, or None. It is told from another process that got its number by its
     user, and by the name of the pid file, which is in that command line."""
     pid_file = directory / "dnsmasq.pid"
     try:
-        found = process.words(int(pid_file.read_text()), "cmdline", [0, *_users().values()])
+        found = process.words(_noted(pid_file), "cmdline", [0, *_users().values()])
     except (OSError, ValueError):
         return None
     command = [os.fsdecode(word) for word in found[:-1]]
@@ -213,7 +225,7 @@ def _running(directory: Path) -> list[str] | None:
 def _open(directory: Path) -> int | None:
     """A pidfd of a network's dnsmasq that lives, for the caller to close, or None."""
     try:
-        found = os.pidfd_open(int((directory / "dnsmasq.pid").read_text()))
+        found = os.pidfd_open(_noted(directory / "dnsmasq.pid"))
     except (OSError, ValueError):
         return None
     # Looked at only now, when the number can no longer pass to another process unseen.

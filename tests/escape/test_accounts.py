@@ -14,6 +14,7 @@ import pytest
 from lxdnode.drivers.runtime.process import parent
 from tests.cluster.conftest import host_of
 from tests.escape.conftest import Guest
+from tests.escape.test_images import peak
 from tests.harness import guest as inside
 from tests.harness.daemons import LXD_NODE, Daemon, within
 
@@ -107,3 +108,28 @@ def test_nobody_keeps_a_container_from_ending(guest: Guest) -> None:
     with inside.give_as_stranger(monitor, host_of(guest.server).enter, str(name), 100):
         guest.power("stop")
         guest.power("start")
+
+
+@pytest.mark.parametrize("way", ["number", "size", "lease"])
+def test_the_account_of_dnsmasq_ends_no_daemon_by_its_pid_file(guest: Guest, way: str) -> None:
+    """The file belongs to that account, which is `nobody` on most hosts. Its owner can have others wait to open it."""
+    note, server = guest.server.directory / "networks/lxdbr0/dnsmasq.pid", guest.server
+    assert server.process is not None
+    process, pid = Path(f"/proc/{server.process.pid}"), note.read_text()
+    act = {
+        "number": "os.write(file, b'9' * 14)",
+        "size": "os.ftruncate(file, 200 << 20)",
+        "lease": "signal.signal(signal.SIGIO, signal.SIG_IGN); fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)",
+    }[way]
+    script = f"import fcntl, os, signal; os.setuid({note.stat().st_uid}); file = os.open('{note}', os.O_RDWR); {act}"
+    (process / "clear_refs").write_text("5")
+    before, argv = peak(process), [sys.executable, "-c", f"{script}; print(flush=True); os.read(0, 1)"]
+    try:
+        with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
+            assert owner.stdout is not None and owner.stdout.readline()
+            started = time.monotonic()
+            guest.plug(eth0={"type": "nic", "network": "lxdbr0", "ipv4.address": "10.95.0.77"})
+            guest.power("start")
+            assert time.monotonic() - started < 20 and peak(process) - before < 100 << 10
+    finally:
+        note.write_text(pid)
