@@ -178,7 +178,14 @@ class Keeper(ABC, Generic[D]):
                 raise self._gone(name)
             return rules.finish(self._noun, draft, id, reachable)
 
-        return await self._write(request, rule)
+        try:
+            return await self._write(request, rule)
+        except Unavailable as error:
+            # Its words are of this last step alone: that nothing was changed, or an id under which all is done again.
+            raise Unavailable(
+                f"{request}: it was begun, but this member cannot finish it now. The cluster completes it or takes it "
+                "back: look at it before you ask again"
+            ) from error
 
     @asynccontextmanager
     async def repeatable(self, name: str, change: Callable[[Draft], object] | None = None) -> AsyncIterator[None]:

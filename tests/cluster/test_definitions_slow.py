@@ -2,12 +2,13 @@
 
 import os
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import POOL, PREFIX
+from tests.cluster.conftest import BRIDGE, POOL, PREFIX
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
 _HASTY = """
@@ -92,3 +93,36 @@ def test_a_repeated_change_does_not_undo_a_later_one(server: Daemon) -> None:
         server.request("PATCH", path, {"config": {key: "first"}}, id)
         found.append(server.get(path)["config"][key])
     assert found == ["later", "later"]
+
+
+_BUSY = """
+import trio
+from lxdnode.node import cli
+from lxdnode.node.networks.networks import Networks
+make = Networks.make
+async def slowly(self, record):
+    await trio.sleep(8 if record.config.get("dns.domain") == "slow" else 0)
+    return await make(self, record)
+Networks.make = slowly
+cli.main()
+"""
+
+
+@pytest.mark.slow
+def test_a_change_that_its_member_cannot_finish_is_told_as_begun(directory: Path) -> None:
+    """It was told that nothing was changed, or to repeat it under the id of its last step, which made it once more."""
+    cluster, path = Cluster(directory / "end", 3, PREFIX + "e"), "/1.0/networks/lxdbr0"
+    cluster[1].program = [sys.executable, "-c", _BUSY]
+    try:
+        cluster.start().form(networks=[BRIDGE])
+        within(15, "all vote", lambda: len(cluster[1].get("/internal/cluster/status")["raft"]["voters"]) == 3)
+        with ThreadPoolExecutor() as threads:
+            answer = threads.submit(cluster[3].patch, path, {"config": {"dns.domain": "slow"}})
+            time.sleep(4.7)  # The request waits five seconds for the first member.
+            cluster.switch.cut(3)
+            with pytest.raises(ApiError) as told:
+                answer.result()
+        assert cluster[2].get(path)["config"]["dns.domain"] == "slow"
+        assert "was begun" in str(told.value) and "X-LXD-Node-Transaction" not in str(told.value)
+    finally:
+        cluster.stop()
