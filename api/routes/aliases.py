@@ -12,7 +12,7 @@ from lxdnode.node.errors import NotFound
 from lxdnode.node.images import rules
 from lxdnode.node.images.records import ALIASES, IMAGES
 from lxdnode.node.images.records import Alias as Record
-from lxdnode.node.store.documents import View
+from lxdnode.node.store.documents import Draft, View
 
 
 @route("GET", "/1.0/images/aliases", answer=list[Alias])
@@ -70,14 +70,19 @@ async def delete_alias(call: Call) -> Response:
 
 async def _change(call: Call, *, merges: bool) -> Response:
     name = call.arguments["name"]
-    record = rules.find_alias(await call.view(), name)[1]
-    call.match(etag_of(_render(record)))
+    call.match(etag_of(_render(rules.find_alias(await call.view(), name)[1])))
     body = await call.json(AliasPut)
-    target, description = body.target, body.description
-    if merges:
-        target = record.target if target is None else target
-        description = record.description if description is None else description
-    await call.transact(lambda draft: rules.replace_alias(draft, name, target or "", description or ""))
+
+    def rule(draft: Draft) -> None:
+        record = rules.find_alias(draft, name)[1]
+        call.match(etag_of(_render(record)))
+        target, description = body.target, body.description
+        if merges:
+            target = record.target if target is None else target
+            description = record.description if description is None else description
+        rules.replace_alias(draft, name, target or "", description or "")
+
+    await call.transact(rule)
     return empty()
 
 

@@ -27,7 +27,7 @@ from lxdnode.node.images.records import USES, Remote, Use
 from lxdnode.node.images.records import Image as Record
 from lxdnode.node.images.servers import is_fingerprint
 from lxdnode.node.operations.operations import Operation
-from lxdnode.node.store.documents import View
+from lxdnode.node.store.documents import Draft, View
 from lxdnode.node.version import VERSION
 
 DOWNLOADING = "Downloading image"
@@ -331,14 +331,18 @@ async def _change(call: Call, *, merges: bool) -> Response:
     fingerprint, record = rules.find(view, call.arguments["fingerprint"])
     call.match(_etag(record))
     body = await call.json(ImagePut)
-    public, auto_update, properties = bool(body.public), bool(body.auto_update), body.properties or {}
-    if merges:
-        public = record.public if body.public is None else public
-        auto_update = record.auto_update if body.auto_update is None else auto_update
-        properties = record.properties | properties
-    await call.transact(
-        lambda draft: rules.replace(draft, fingerprint, public=public, auto_update=auto_update, properties=properties)
-    )
+
+    def rule(draft: Draft) -> None:
+        record = rules.find(draft, fingerprint)[1]
+        call.match(_etag(record))
+        public, auto_update, properties = bool(body.public), bool(body.auto_update), body.properties or {}
+        if merges:
+            public = record.public if body.public is None else public
+            auto_update = record.auto_update if body.auto_update is None else auto_update
+            properties = record.properties | properties
+        rules.replace(draft, fingerprint, public=public, auto_update=auto_update, properties=properties)
+
+    await call.transact(rule)
     return empty()
 
 

@@ -140,17 +140,24 @@ async def _change(call: Call, *, merges: bool) -> Response:
     target = _defined_on(call, view)
     call.match(_etag(call, view, record, target))
     body = await call.json(NetworkPut)
-    description, config = body.description, body.config or {}
-    if merges:
-        description = record.description if description is None else description
-        config = rules.shown_config(view, record, call.node.member, target) | config
-    config = await call.parts.networks.complete(config, is_new=False)
     member = target or call.node.member
 
-    def rule(draft: Draft) -> bool:
-        return rules.replace(draft, id, description or "", config, member, is_target=target is not None)
+    def wanted(view: View, old: Record) -> dict[str, str]:
+        return (rules.shown_config(view, old, call.node.member, target) if merges else {}) | (body.config or {})
 
-    async with call.parts.networks.repeatable(record.name, rule):
+    asked = wanted(view, record)
+    chosen = dict((await call.parts.networks.complete(asked, is_new=False)).items() - asked.items())
+
+    def change(draft: Draft) -> bool:
+        old = draft.get(NETWORKS, id) or record
+        description = old.description if merges and body.description is None else body.description or ""
+        return rules.replace(draft, id, description, wanted(draft, old) | chosen, member, is_target=target is not None)
+
+    def rule(draft: Draft) -> bool:
+        call.match(_etag(call, draft, draft.get(NETWORKS, id) or record, target))
+        return change(draft)
+
+    async with call.parts.networks.repeatable(record.name, change):
         if await call.transact(rule):
             await call.parts.networks.await_in_force(id)
     return empty()

@@ -1,5 +1,6 @@
 """/ and /1.0: what this server is, and its configuration (spec/rest.md 2)."""
 
+from collections.abc import Mapping
 from typing import Any
 
 from quart.wrappers import Response
@@ -88,8 +89,12 @@ async def _change(call: Call, replace: bool) -> Response:
         return empty()
     if (target := call.other_target(await call.view())) is not None:
         return forward(call, target)
-    call.match(etag_of(render(call.node.settings.all())))
+
+    def check(old: Mapping[str, str]) -> None:
+        call.match(etag_of(render(old)))
+
+    check(call.node.settings.all())
     await call.parts.configuration.change(
-        body.config or {}, replace, call.caller.author, call.request, call.transaction
+        body.config or {}, replace, call.caller.author, call.request, call.transaction, check
     )
     return empty()

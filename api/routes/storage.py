@@ -108,16 +108,19 @@ async def _change(call: Call, *, merges: bool) -> Response:
     if (other := call.other_target(view)) is not None:
         return forward(call, other)  # A request waits for its own member however long that takes.
     target = call.target(view)
-    call.match(_etag(call, view, record, target))
-    description, config = body.description, body.config or {}
-    if merges:
-        description = record.description if description is None else description
-        config = rules.shown_config(view, record, call.node.member, target) | config
 
-    def rule(draft: Draft) -> bool:
+    def change(draft: Draft) -> bool:
+        old, description, config = draft.get(POOLS, id) or record, body.description, body.config or {}
+        if merges:
+            description = old.description if description is None else description
+            config = rules.shown_config(draft, old, call.node.member, target) | config
         return rules.replace(draft, id, description or "", config, call.node.member, target)
 
-    async with call.parts.storage.repeatable(record.name, rule):
+    def rule(draft: Draft) -> bool:
+        call.match(_etag(call, draft, draft.get(POOLS, id) or record, target))
+        return change(draft)
+
+    async with call.parts.storage.repeatable(record.name, change):
         if await call.transact(rule):
             await call.parts.storage.await_in_force(id)
     return empty()

@@ -1,5 +1,6 @@
 """/1.0/storage-pools/POOL/volumes (spec/rest.md 9.2, spec/storage.md 5)."""
 
+from functools import partial
 from urllib.parse import quote
 
 from quart.wrappers import Response
@@ -17,7 +18,7 @@ from lxdnode.node.storage import snapshot_rules, volume_rules
 from lxdnode.node.storage.records import POOLS, Pool, on_host
 from lxdnode.node.storage.records import Volume as Record
 from lxdnode.node.storage.volume_copies import Target
-from lxdnode.node.store.documents import View
+from lxdnode.node.store.documents import Draft, View
 
 
 @route("GET", "/1.0/storage-pools/<pool>/volumes", extension="storage", answer=list[Volume])
@@ -184,18 +185,25 @@ async def _change(call: Call, *, merges: bool) -> Response:
         if not body.config:
             return empty()
         body.config = snapshot_rules.with_maps(body.config, found.config)
-    description, config = body.description, body.config or {}
-    if merges:
-        description = found.description if description is None else description
-        config = found.config | config
-    pool, name = call.arguments["pool"], found.name
+    pool, content = call.arguments["pool"], partial(_content, call, body, merges)
+
+    def change_root(draft: Draft) -> None:
+        old = find(call, draft.peek)  # It reads all containers; the rule expects its own one.
+        volume_rules.replace_root(draft, draft.named(POOLS, pool)[1], old.name, *content(old))
+
     if found.kind == "container":
-        await call.transact(
-            lambda draft: volume_rules.replace_root(draft, draft.named(POOLS, pool)[1], name, description or "", config)
-        )
+        await call.transact(change_root)
     else:
-        await call.parts.storage.volumes.change(pool, id, description or "", config, call.caller.author)
+        await call.parts.storage.volumes.change(pool, id, content, call.caller.author)
     return empty()
+
+
+def _content(call: Call, body: VolumePut, merges: bool, old: Record) -> tuple[str, dict[str, str]]:
+    """(description, config) that a request makes of a volume."""
+    if not body.restore:  # That has changed the ETag itself.
+        call.match(_etag(old))
+    description = old.description if merges and body.description is None else body.description or ""
+    return description, (old.config if merges else {}) | (body.config or {})
 
 
 async def _restore(call: Call, view: View, snapshot: str) -> Record:

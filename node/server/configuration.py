@@ -3,7 +3,7 @@
 Owns that order; the rules are in `settings/rules.py`."""
 
 import socket
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -36,22 +36,29 @@ class Configuration:
         self._listener = listener
 
     async def change(
-        self, values: Mapping[str, Any], replace: bool, author: str, request: str, transaction: str | None = None
+        self,
+        values: Mapping[str, Any],
+        replace: bool,
+        author: str,
+        request: str,
+        transaction: str | None = None,
+        check: Callable[[Mapping[str, str]], None] = lambda _old: None,
     ) -> None:
         """Changes all of the configuration (`replace`), or the given keys, and acts on it. An address that cannot be
-        bound, or that no member could reach, changes nothing. `transaction`: as of `Store.transact`."""
+        bound, or that no member could reach, changes nothing. `transaction`: as of `Store.transact`. `check` gets
+        the settings that the change is based on, and may refuse it."""
         password = values.get(PASSWORD)
         hashed = (
             await trio.to_thread.run_sync(hash_password, password) if isinstance(password, str) and password else ""
         )
         stored = rules.check(values, hashed)
+
+        def rule(draft: Draft) -> None:
+            check(effective(draft, self._node.member))
+            self._write(draft, values, hashed, replace)
+
         async with self._node.locks.hold("configuration", request), self._listening(stored, replace):
-            await self._node.store.transact(
-                lambda draft: self._write(draft, values, hashed, replace),
-                author=author,
-                request=request,
-                transaction=transaction,
-            )
+            await self._node.store.transact(rule, author=author, request=request, transaction=transaction)
 
     @asynccontextmanager
     async def _listening(self, stored: Mapping[str, str], replace: bool) -> AsyncIterator[None]:

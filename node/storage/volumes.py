@@ -102,16 +102,20 @@ class Volumes:
                 await driver.set_quota(on_host(fresh), parse_size(fresh.config.get("size", "")))
             await self._write(author, request, confirm, undo)
 
-    async def change(self, pool: str, id: str, description: str, config: Mapping[str, str], author: str) -> None:
-        """Gives a volume of this member another description and configuration, and the size that it says."""
+    async def change(
+        self, pool: str, id: str, content: Callable[[Volume], tuple[str, Mapping[str, str]]], author: str
+    ) -> None:
+        """Gives a volume of this member the description and configuration that `content` makes of it as it is then, and
+        the size that it says."""
         driver, pool_id = self._pools.driver(pool), self._node.store.view().named(POOLS, pool)[0]
 
         def replace(draft: Draft) -> None:
-            volume_rules.replace(draft, draft.named(POOLS, pool), id, description, config)
+            volume_rules.replace(draft, draft.named(POOLS, pool), id, *content(volume_rules.get(draft, pool_id, id)))
 
         async with self._node.locks.hold(id, "change"), Undo() as undo:
             volume = volume_rules.get(self._node.store.view(), pool_id, id)
             self._dry_run(replace)
+            _description, config = content(volume)
             old, new = volume.config.get("size", ""), config.get("size", "")
             self._node.notes.put(_CHANGES, id, _Change())
             undo.add("remove the intent", self._node.notes.delete, _CHANGES, id)
