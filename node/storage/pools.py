@@ -31,7 +31,8 @@ class Pools(Keeper[Pool]):
         member = self._node.member
         pool = self.driver_of(record)
         if record.part(member).state == "created" or pool.is_shared:
-            await pool.mount()
+            async with self.held(record.name):  # It mounts each volume that it has found, also one that goes meanwhile.
+                await pool.mount()
             await pool.grow()
             return record.part(member).config
         return NOUN.keys.member_keys(await pool.create())
@@ -46,8 +47,8 @@ class Pools(Keeper[Pool]):
                 await pool.unmount()
 
     def held(self, name: str) -> AbstractAsyncContextManager[None]:
-        """Keeps a pool from being unmounted during a block. It is for work in the background, of which the client that
-        deletes the pool knows nothing."""
+        """Keeps a pool from being mounted or unmounted during a block. It is for work in the background, of which a
+        start, or the client that deletes the pool, knows nothing."""
         return self._node.locks.hold(f"mounted:{name}", "clean up")
 
     def driver(self, name: str) -> Driver:

@@ -239,8 +239,8 @@ class Volumes:
 
     async def reconcile(self, id: str) -> None:
         """Removes a volume that is pending by a daemon of the past, or whose removal was interrupted."""
-        if self._left(id):
-            async with self._node.locks.hold(id, "clean up"):
+        if left := self._left(id):
+            async with self._pools.held(left[1]), self._node.locks.hold(id, "clean up"):
                 if found := self._left(id):  # Nobody was about to remove it.
                     pool_id, pool, volume = found
                     await self._pools.driver(pool).delete_volume(on_host(volume))
