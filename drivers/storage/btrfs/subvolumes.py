@@ -35,6 +35,10 @@ _DESCRIBE_ALL, _FILE_SYSTEM = 0x8400941F, struct.Struct("16x16s992x")
 
 _HANDLE = struct.Struct("=IiQQI")
 _HANDLE_SIZE, _HANDLE_TYPE = 20, 0x4D
+_SEARCH, _INODE, _ANY = 0xD0009411, 1, 2**64 - 1
+_QUESTION = struct.Struct("7Q3I4028x")
+"""A subvolume; the least and most of inode, offset, transaction and kind of item; how many items are wanted."""
+_GENERATION = struct.Struct("<136xI")
 _TOP = 256
 """The inode number of the top directory of each subvolume."""
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -274,7 +278,9 @@ def opened(path: Path) -> Iterator[int]:
 @contextmanager
 def by_number(filesystem: int, subvolume: int, directory: int = _TOP) -> Iterator[int]:
     """A directory of a subvolume of the file system on which a descriptor is. OSError."""
-    handle = _HANDLE.pack(_HANDLE_SIZE, _HANDLE_TYPE, directory, subvolume, 0)
+    handle = _HANDLE.pack(
+        _HANDLE_SIZE, _HANDLE_TYPE, directory, subvolume, _generation(filesystem, subvolume, directory)
+    )
     descriptor = _libc.open_by_handle_at(filesystem, handle, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
@@ -282,6 +288,13 @@ def by_number(filesystem: int, subvolume: int, directory: int = _TOP) -> Iterato
         yield descriptor
     finally:
         os.close(descriptor)
+
+
+def _generation(filesystem: int, subvolume: int, inode: int) -> int:
+    """What the handle of an inode has besides its numbers. Only from Linux 6.2 on does 0 stand for any."""
+    answer = bytearray(_QUESTION.pack(subvolume, inode, inode, 0, 0, 0, _ANY, _INODE, _INODE, 1))
+    fcntl.ioctl(filesystem, _SEARCH, answer)
+    return int(_GENERATION.unpack_from(answer)[0])
 
 
 @contextmanager
