@@ -22,6 +22,9 @@ from lxdnode.drivers.network.keys import NETWORK, is_set
 from lxdnode.drivers.runtime import process
 
 _USERS = ("lxd", "nobody")
+_LINK, _PID_FILE = "dnsmasq.pid", "private/dnsmasq.pid"
+"""dnsmasq gives its pid file to its account, under which others may run too: so it lies where only root comes, and a
+link has the usual name. For a dnsmasq that an earlier version has started, the file itself has that name."""
 _DIGITS = 8
 """More than any pid has, and too few for a number that the kernel cannot be asked about."""
 
@@ -53,12 +56,20 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
         return
     await stop(directory)
     raw.write_text(wanted_raw)
+    _hide_pid_file(directory)
     try:
         await run(*command, is_service=True, name=f"dnsmasq of {network}")
     except DriverError as error:
         if "is not installed" in str(error):
             raise DriverError("dnsmasq is required for LXD managed bridges.") from None
         raise
+
+
+def _hide_pid_file(directory: Path) -> None:
+    (directory / _PID_FILE).parent.mkdir(mode=0o700, exist_ok=True)
+    if not (directory / _LINK).is_symlink():
+        (directory / _LINK).unlink(missing_ok=True)
+        (directory / _LINK).symlink_to(_PID_FILE)
 
 
 async def stop(directory: Path) -> None:
@@ -95,7 +106,7 @@ def command_line(network: str, directory: Path, config: Mapping[str, str]) -> li
     lease, in which nobody else gets one."""
     user = next(iter(_users()), "root")
     return [
-        "dnsmasq", "--strict-order", "--bind-interfaces", f"--pid-file={directory / 'dnsmasq.pid'}",
+        "dnsmasq", "--strict-order", "--bind-interfaces", f"--pid-file={directory / _PID_FILE}",
         "--except-interface=lo", "--no-ping", f"--interface={network}", "--quiet-dhcp", "--quiet-dhcp6", "--quiet-ra",
         *_ipv4(directory, config), *_ipv6(network, directory, config), *_dns(config),
         f"--conf-file={directory / 'dnsmasq.raw'}", "-u", user,
@@ -201,8 +212,8 @@ def host_files(config: Mapping[str, str], hosts: Iterable[Host]) -> dict[str, st
 
 
 def _noted(pid_file: Path) -> int:
-    """The number in a pid file. OSError, ValueError. dnsmasq gives the file to its account, under which others may run
-    too: they choose its size, and by a lease how long it takes to open."""
+    """The number in a pid file. OSError, ValueError. Whoever reaches it as dnsmasq's account chooses its size, and
+    by a lease how long it takes to open."""
     file = os.open(pid_file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         return int(os.read(file, _DIGITS))
@@ -213,19 +224,18 @@ def _noted(pid_file: Path) -> int:
 def _running(directory: Path) -> list[str] | None:
     """The command line of a network's dnsmasq, or None. It is told from another process that got its number by its
     user, and by the name of the pid file, which is in that command line."""
-    pid_file = directory / "dnsmasq.pid"
     try:
-        found = process.words(_noted(pid_file), "cmdline", [0, *_users().values()])
+        found = process.words(_noted(directory / _LINK), "cmdline", [0, *_users().values()])
     except (OSError, ValueError):
         return None
     command = [os.fsdecode(word) for word in found[:-1]]
-    return command if f"--pid-file={pid_file}" in command else None
+    return command if any(f"--pid-file={directory / name}" in command for name in (_PID_FILE, _LINK)) else None
 
 
 def _open(directory: Path) -> int | None:
     """A pidfd of a network's dnsmasq that lives, for the caller to close, or None."""
     try:
-        found = os.pidfd_open(_noted(directory / "dnsmasq.pid"))
+        found = os.pidfd_open(_noted(directory / _LINK))
     except (OSError, ValueError):
         return None
     # Looked at only now, when the number can no longer pass to another process unseen.

@@ -14,6 +14,8 @@ from typing import Literal
 import trio
 
 _AT_UID = 11
+_LONGEST = {"cmdline": 128 << 10, "environ": 8 << 20}
+"""Bytes that are read. A process can call any part of its memory its command line, also terabytes never touched."""
 
 
 @dataclass(frozen=True)
@@ -117,7 +119,10 @@ def words(pid: int, file: Literal["cmdline", "environ"], users: Collection[int] 
 
     The kernel reads them in the memory of the process, and waits for ever when its owner has that locked for ever: a
     container or an account of the host can do so with a file that is never read to its end."""
-    return Path(f"/proc/{pid}/{file}").read_bytes().split(b"\0") if _is_of(pid, users) else []
+    if not _is_of(pid, users):
+        return []
+    with Path(f"/proc/{pid}/{file}").open("rb") as opened:
+        return opened.read(_LONGEST[file]).split(b"\0")
 
 
 def _is_of(pid: int, users: Collection[int]) -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.runtime.process import parent
+from lxdnode.drivers.runtime.process import parent, words
 from tests.cluster.conftest import host_of
 from tests.escape.conftest import Guest
 from tests.escape.test_images import peak
@@ -112,7 +112,8 @@ def test_nobody_keeps_a_container_from_ending(guest: Guest) -> None:
 
 @pytest.mark.parametrize("way", ["number", "size", "lease"])
 def test_the_account_of_dnsmasq_ends_no_daemon_by_its_pid_file(guest: Guest, way: str) -> None:
-    """The file belongs to that account, which is `nobody` on most hosts. Its owner can have others wait to open it."""
+    """The file belongs to that account, which is `nobody` on most hosts. Its owner can have others wait to open it.
+    It is opened for him here: he reaches only that of a dnsmasq which an earlier version has started."""
     note, server = guest.server.directory / "networks/lxdbr0/dnsmasq.pid", guest.server
     assert server.process is not None
     process, pid = Path(f"/proc/{server.process.pid}"), note.read_text()
@@ -121,7 +122,7 @@ def test_the_account_of_dnsmasq_ends_no_daemon_by_its_pid_file(guest: Guest, way
         "size": "os.ftruncate(file, 200 << 20)",
         "lease": "signal.signal(signal.SIGIO, signal.SIG_IGN); fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)",
     }[way]
-    script = f"import fcntl, os, signal; os.setuid({note.stat().st_uid}); file = os.open('{note}', os.O_RDWR); {act}"
+    script = f"import fcntl, os, signal; file = os.open('{note}', os.O_RDWR); os.setuid({note.stat().st_uid}); {act}"
     (process / "clear_refs").write_text("5")
     before, argv = peak(process), [sys.executable, "-c", f"{script}; print(flush=True); os.read(0, 1)"]
     try:
@@ -133,3 +134,32 @@ def test_the_account_of_dnsmasq_ends_no_daemon_by_its_pid_file(guest: Guest, way
             assert time.monotonic() - started < 20 and peak(process) - before < 100 << 10
     finally:
         note.write_text(pid)
+
+
+def test_the_account_of_dnsmasq_does_not_say_which_process_that_is(server: Daemon) -> None:
+    """It named one of its own whose memory was locked, and the daemon waited for that one's command line."""
+    note = server.directory / "networks/lxdbr0/dnsmasq.pid"
+    for path in (note, note.resolve()):
+        assert subprocess.run(["test", "-w", path], user=note.stat().st_uid, extra_groups=[], check=False).returncode
+
+
+_TALKATIVE = """
+import ctypes, mmap, os, struct, sys
+memory = mmap.mmap(-1, 8 << 20, flags=mmap.MAP_PRIVATE)
+first = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+os.setuid(int(sys.argv[1]))
+stat = [0, 0, 0, 0, *map(int, open("/proc/self/stat").read().rpartition(")")[2].split()[1:])]
+places = [stat[field] for field in (26, 27, 45, 46, 47, 47, 28)] + [first, first + len(memory), stat[50], stat[51]]
+layout, long = struct.pack("12QIi", *places, 0, 0, -1), ctypes.c_ulong
+print(ctypes.CDLL(None).prctl(35, long(14), layout, long(len(layout)), long(0)), flush=True)  # PR_SET_MM_MAP
+os.read(0, 1)
+"""
+
+
+def test_a_command_line_of_any_length_is_not_read_to_its_end() -> None:
+    """Any process can call terabytes of untouched memory its command line, also one with a former dnsmasq's number."""
+    argv = [sys.executable, "-c", _TALKATIVE, "65534"]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
+        assert owner.stdout is not None and owner.stdout.readline() == b"0\n"
+        count = len(words(owner.pid, "cmdline", [0, 65534]))
+    assert 0 < count < 1 << 20
