@@ -6,6 +6,7 @@ with what (spec/containers.md 11; the language is `templating/`'s). Refuses to f
 image may have put one there, and to leave the container's root."""
 
 import os
+import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -205,6 +206,8 @@ def _read(files: Root, name: str) -> bytes | None:
 _MODE, _PARENT_MODE = 0o644, 0o755
 _MOST_DUE = 64
 """Templates of one start. Each may take half a second, and those that start with the daemon wait for each other."""
+_SECONDS = 10
+"""For all of them together, since steps count some work too low. Of a processor: a busy host refuses no template."""
 
 
 @dataclass(frozen=True)
@@ -227,16 +230,19 @@ def render_templates(volume: Path, root: Root, triggers: Collection[str], contex
     due = [(path, template, trigger) for path, template in found for trigger in triggers if trigger in template.when]
     if len(due) > _MOST_DUE:
         raise DriverError(f"{len(due)} templates of the container are due, and at most {_MOST_DUE} are rendered")
+    end = time.thread_time() + _SECONDS
     for path, template, trigger in due:
-        _render(volume, root, path, template, trigger, context)
+        _render(volume, root, path, template, trigger, context, end)
 
 
-def _render(volume: Path, root: Root, path: str, template: Template, trigger: str, context: Context) -> None:
+def _render(
+    volume: Path, root: Root, path: str, template: Template, trigger: str, context: Context, end: float
+) -> None:
     exists = _exists(root, path)
     if exists and template.create_only:
         return
     try:
-        text = render(_source(volume, template.template), _variables(path, template, trigger, context))
+        text = render(_source(volume, template.template), _variables(path, template, trigger, context), end)
         _write(root, path, text, exists)
     except (DriverError, TemplateError, OSError, UnicodeDecodeError, RecursionError) as error:
         words = explain(error) if isinstance(error, OSError) else error

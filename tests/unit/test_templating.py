@@ -1,9 +1,14 @@
 """The language of templates: what LXD 5.0.2 makes of the same texts (tests/compat/oracle), and what is refused."""
 
+from pathlib import Path
+
 import pytest
 
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.templating.tags import render
 from lxdnode.drivers.images.templating.values import TemplateError
+from lxdnode.drivers.runtime.files import Root
 
 VARIABLES = {
     "name": "c1",
@@ -131,3 +136,13 @@ def test_a_long_text_counts_also_in_a_map_or_a_list(value: str) -> None:
     text = f"{{% set x = {value} %}}{{% for a in 'x'|ljust:200 %}}{{{{ x|wordcount }}}}{{% endfor %}}"
     with pytest.raises(TemplateError, match="steps"):
         render(text, {"holder": {"long": "ab " * 300_000}})
+
+
+def test_work_that_no_step_counts_ends_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such as to take a megabyte of empty lines off a key: each template of a container could take minutes."""
+    monkeypatch.setattr(metadata, "_SECONDS", 0.1, raising=False)
+    (tmp_path / "metadata.yaml").write_text("templates: {/made: {when: [start], template: evil}}")
+    metadata.write_template(tmp_path, "evil", b"{% for a in 'x'|ljust:500 %}{{ config_get('user.a') }}{% endfor %}")
+    context = metadata.Context({}, {"user.a": "\n" * 1_000_000}, {})
+    with Root(tmp_path, ()) as root, pytest.raises(DriverError, match="compute for too long"):
+        metadata.render_templates(tmp_path, root, ["start"], context)

@@ -2,6 +2,7 @@
 
 Owns how a text is cut into pieces and what each tag does; what stands in a tag are `expressions.py`'s."""
 
+import math
 import re
 from collections.abc import Callable, Mapping
 from itertools import cycle
@@ -92,10 +93,10 @@ class _Source:
         raise TemplateError(f"{end!r} is missing")
 
 
-def render(text: str, variables: Mapping[str, Any]) -> str:
+def render(text: str, variables: Mapping[str, Any], end: float = math.inf) -> str:
     """The text with its variables and tags filled in: maps, lists, texts, numbers and functions. Unknown ones are
-    empty. TemplateError with the reason."""
-    rendering = Rendering(variables)
+    empty. TemplateError with the reason, also once `time.thread_time` is beyond `end`."""
+    rendering = Rendering(variables, end)
     parse(text)(rendering)
     return rendering.text
 

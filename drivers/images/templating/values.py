@@ -5,6 +5,7 @@ Refuses to know syntax, and filters that ask for time, chance or the network."""
 
 import html
 import re
+import time
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -29,13 +30,14 @@ class TemplateError(Exception):
 
 
 class Rendering:
-    """`scope`: the variables, the innermost first."""
+    """`scope`: the variables, the innermost first. `end`: the `time.thread_time` at which it is given up."""
 
-    def __init__(self, variables: Mapping[str, Any]) -> None:
+    def __init__(self, variables: Mapping[str, Any], end: float) -> None:
         self.scope: ChainMap[str, Any] = ChainMap({}, dict(variables))
         self._parts: list[str] = []
         self._size = 0
         self._steps = 0
+        self._end = end
 
     @property
     def text(self) -> str:
@@ -54,6 +56,8 @@ class Rendering:
         self._steps += 1 + _size(value) // 1000
         if self._steps > _STEPS:
             raise TemplateError(f"it takes more than {_STEPS} steps")
+        if time.thread_time() > self._end:
+            raise TemplateError("the templates of the container compute for too long")
 
     @contextmanager
     def inner(self, **variables: Any) -> Iterator[None]:
