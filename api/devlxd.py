@@ -187,7 +187,7 @@ class _Connection:
             asked = fields(query).get("type") or ",".join(TYPES)
             socket = wsproto.WSConnection(wsproto.ConnectionType.SERVER)
             socket.initiate_upgrade_connection(request.headers.raw_items(), request.target)
-        except (Invalid, wsproto.utilities.RemoteProtocolError, UnicodeDecodeError) as error:
+        except (Invalid, wsproto.utilities.RemoteProtocolError, UnicodeError) as error:
             raise _Refused(400, str(error)) from None
         with self._live.guest.listen(frozenset(asked.split(","))) as events:
             await self._tell(socket, AcceptConnection())

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.escape.conftest import Guest
+from tests.harness import guest as inside
 from tests.harness.daemons import Daemon
 
 SIZE = 50 << 20
@@ -82,6 +83,15 @@ def test_who_breaks_off_connections_fills_no_log(guest: Guest) -> None:
         ["/usr/bin/python3", "-c", LISTENER, sock], user=root, group=root, extra_groups=[], cwd="/", check=True
     )
     time.sleep(0.5)
+    assert "request of a container failed" not in guest.server.output()
+
+
+def test_a_host_name_that_is_none_fills_no_log(guest: Guest) -> None:
+    """Each such request left a traceback of two kilobytes."""
+    guest.power("start")
+    pid = guest.server.get(f"{guest.url}/state")["pid"]
+    head = b"GET /1.0/events HTTP/1.1\r\nHost: xn--\r\nUpgrade: websocket\r\n\r\n"
+    assert inside.send(pid, Path(f"/proc/{pid}").stat().st_uid, head).startswith(b"HTTP/1.1 400")
     assert "request of a container failed" not in guest.server.output()
 
 
