@@ -146,3 +146,10 @@ def test_work_that_no_step_counts_ends_too(tmp_path: Path, monkeypatch: pytest.M
     context = metadata.Context({}, {"user.a": "\n" * 1_000_000}, {})
     with Root(tmp_path, ()) as root, pytest.raises(DriverError, match="compute for too long"):
         metadata.render_templates(tmp_path, root, ["start"], context)
+
+
+def test_a_number_without_end_is_the_fault_of_its_template(tmp_path: Path) -> None:
+    (tmp_path / "metadata.yaml").write_text("templates: {/made: {when: [start], template: odd}}")
+    metadata.write_template(tmp_path, "odd", b"{% with self=1 %}{{ '1.0e999'|integer }}{% endwith %}")
+    with Root(tmp_path, ()) as root, pytest.raises(DriverError, match="infinity"):
+        metadata.render_templates(tmp_path, root, ["start"], metadata.Context({}, {}, {}))

@@ -60,7 +60,7 @@ class Rendering:
             raise TemplateError("the templates of the container compute for too long")
 
     @contextmanager
-    def inner(self, **variables: Any) -> Iterator[None]:
+    def inner(self, /, **variables: Any) -> Iterator[None]:
         """A scope of its own, which ends with the block."""
         outer = self.scope
         self.scope = outer.new_child(variables)
