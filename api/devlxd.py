@@ -187,8 +187,8 @@ class _Connection:
             asked = fields(query).get("type") or ",".join(TYPES)
             socket = wsproto.WSConnection(wsproto.ConnectionType.SERVER)
             # wsproto would decode the name of the host, which can be made to take long. Nobody asks for it.
-            headers = [(b"host", b"lxd"), *(header for header in request.headers if header[0] != b"host")]
-            socket.initiate_upgrade_connection(headers, request.target)
+            plain = [(b"host", b"lxd"), *(header for header in request.headers if header[0] != b"host")]
+            socket.initiate_upgrade_connection(plain, request.target)
         except (Invalid, wsproto.utilities.RemoteProtocolError, UnicodeError) as error:
             raise _Refused(400, str(error)) from None
         with self._live.guest.listen(frozenset(asked.split(","))) as events:
