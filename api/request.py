@@ -324,6 +324,12 @@ class Call:
         if given and given != etag:
             raise PreconditionFailed(f"ETag doesn't match: {etag} vs {given}")
 
+    def match_early(self, etag: str) -> None:
+        """As `match`, ahead of a rule that matches again. Not under a client's id: the request may be a repeat, and
+        have changed the ETag itself."""
+        if self.transaction is None:
+            self.match(etag)
+
     async def transact(self, rule: Callable[[Draft], T]) -> T:
         """Commits what `rule` writes on behalf of the caller (see `Store.transact`)."""
         return await self.node.store.transact(

@@ -70,7 +70,7 @@ async def delete_alias(call: Call) -> Response:
 
 async def _change(call: Call, *, merges: bool) -> Response:
     name = call.arguments["name"]
-    call.match(etag_of(_render(rules.find_alias(await call.view(), name)[1])))
+    call.match_early(etag_of(_render(rules.find_alias(await call.view(), name)[1])))
     body = await call.json(AliasPut)
 
     def rule(draft: Draft) -> None:

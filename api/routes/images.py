@@ -329,7 +329,7 @@ async def send_part(call: Call) -> Response:
 async def _change(call: Call, *, merges: bool) -> Response:
     view = await call.view()
     fingerprint, record = rules.find(view, call.arguments["fingerprint"])
-    call.match(_etag(record))
+    call.match_early(_etag(record))
     body = await call.json(ImagePut)
 
     def rule(draft: Draft) -> None:

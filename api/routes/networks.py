@@ -138,7 +138,7 @@ async def _change(call: Call, *, merges: bool) -> Response:
     view = await call.view()
     id, record = view.named(NETWORKS, call.arguments["name"])
     target = _defined_on(call, view)
-    call.match(_etag(call, view, record, target))
+    call.match_early(_etag(call, view, record, target))
     body = await call.json(NetworkPut)
     member = target or call.node.member
 

@@ -83,11 +83,12 @@ def _merged(record: Record, body: ProfilePut) -> Fields:
 async def _change(call: Call, content: Content) -> Response:
     """Writes what `content(record, body)` gives: (description, config, devices)."""
     name = call.arguments["name"]
-    _matched(call, await call.view(), name)
+    call.match_early(_etag(_find(await call.view(), name)))
     body = await call.json(ProfilePut)
 
     def change(draft: Draft) -> str:
-        record = _matched(call, draft, name)
+        record = _find(draft, name)
+        call.match(_etag(record))
         return rules.replace(draft, name, *content(record, body))
 
     id = await call.transact(change)
@@ -95,14 +96,13 @@ async def _change(call: Call, content: Content) -> Response:
     return empty()
 
 
-def _matched(call: Call, view: View, name: str) -> Record:
-    """The profile, which must exist and be as the client read it. LXD 3.3 answers 500 when it does not, later ones 404:
-    clients that look at the code get the one that is right."""
+def _find(view: View, name: str) -> Record:
+    """The profile, which must exist. LXD 3.3 answers 500 when it does not, later ones 404: clients that look at the
+    code get the one that is right."""
     try:
         _id, record = view.named(PROFILES, name)
     except NotFound:
         raise NotFound(f"Failed to retrieve profile='{name}': not found") from None
-    call.match(_etag(record))
     return record
 
 

@@ -93,7 +93,7 @@ async def _change(call: Call, replace: bool) -> Response:
     def check(old: Mapping[str, str]) -> None:
         call.match(etag_of(render(old)))
 
-    check(call.node.settings.all())
+    call.match_early(etag_of(render(call.node.settings.all())))
     await call.parts.configuration.change(
         body.config or {}, replace, call.caller.author, call.request, call.transaction, check
     )

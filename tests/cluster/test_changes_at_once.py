@@ -75,3 +75,21 @@ def test_no_patch_of_an_alias_undoes_another_one(cluster: Cluster, cluster_finge
         slow.send(body)
         assert slow.getresponse().status == 200
     assert cluster[1].get(path)["description"] == "meanwhile"
+
+
+@pytest.mark.parametrize("kind", ["network", "pool", "image", "profile", "alias", "server"])
+def test_a_change_that_was_made_is_not_refused_for_its_etag_when_it_is_repeated(
+    cluster: Cluster, paths: dict[str, str], cluster_fingerprint: str, kind: str
+) -> None:
+    """412 says that it was not made: the client would read anew, and make it a second time."""
+    if kind == "alias":
+        cluster[1].post("/1.0/images/aliases", {"name": "again", "target": cluster_fingerprint})
+    path = (paths | {"alias": "/1.0/images/aliases/again", "server": "/1.0"})[kind]
+    body = {
+        "image": {"properties": {"count": "1"}},
+        "alias": {"description": "1"},
+        "server": {"config": {"images.auto_update_interval": "7"}},
+    }.get(kind, {"config": {"user.count": "1"}})
+    read = {"If-Match": cluster[1].request("GET", path)[1]["etag"]}
+    first, other = ({"X-LXD-Node-Transaction": cluster[1].get("/internal/transaction")} for _ in range(2))
+    assert [cluster[1].request("PATCH", path, body, read | id)[0] for id in (first, first, other)] == [200, 200, 412]
