@@ -210,12 +210,15 @@ def check_volatile(old: Expanded, config: Mapping[str, str]) -> None:
 
 
 def restore(draft: Draft, old: Expanded, host: Host) -> None:
-    """Takes back an update that the host refused."""
+    """Takes back an update that the host refused. What others write without waiting for an update stays: the keys of
+    the root volume, and reports of how the container is."""
     current = _get(draft, old.id)
     written, kept = draft.get(STATUS, old.id) or Status(), old.status.volatile
     volatile.put_back(draft, old.id, current.member, host.range, old.config, kept, written.volatile)
-    put(draft, old.id, current, old.container)
-    draft.put(STATUS, old.id, old.status)
+    volume = {"volume": current.volume, "volume_description": current.volume_description}
+    put(draft, old.id, current, msgspec.structs.replace(old.container, **volume))
+    reported = {key: value for key, value in written.volatile.items() if key.startswith("volatile.last_state.")}
+    draft.put(STATUS, old.id, msgspec.structs.replace(written, volatile=kept | reported))
 
 
 def restore_snapshot(draft: Draft, id: str, snapshot: str, host: Host, *, stateful: bool = False) -> None:

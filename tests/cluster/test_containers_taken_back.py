@@ -1,0 +1,84 @@
+"""An update of a container that the host refuses, while something else is written about that container."""
+
+import os
+import signal
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import POOL, PREFIX, PROFILE
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
+
+_REFUSING = """
+import trio
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node import cli
+from lxdnode.node.containers.running import checks, reports
+from lxdnode.node.errors import Unavailable
+commit, updating = reports.Reports._commit, set()
+async def late(self, id, report):
+    if report.state == reports.STOPPED and id not in updating:
+        raise Unavailable("no quorum")
+    await commit(self, id, report)
+reports.Reports._commit, reports._RETRY = late, 0.2
+async def refuse(node, runner, id):
+    updating.add(id)
+    await trio.sleep(3)
+    raise DriverError("the host refuses")
+checks.check_next_start = refuse
+cli.main()
+"""
+
+
+@pytest.fixture(scope="module")
+def refusing(directory: Path) -> Iterator[Daemon]:
+    """A server whose host takes three seconds to refuse an update. That a container has ended is not committed before
+    such an update, as if the quorum came back just then."""
+    made = Cluster(directory / "r", 1, PREFIX + "r")
+    made[1].program = [sys.executable, "-c", _REFUSING]
+    try:
+        made.start()
+        made[1].post("/1.0/storage-pools", POOL)
+        made[1].put("/1.0/profiles/default", {"devices": {"root": PROFILE["devices"]["root"]}})
+        yield made[1]
+    finally:
+        made.stop()
+
+
+@contextmanager
+def _refused_update(server: Daemon, path: str) -> Iterator[None]:
+    """The block runs after an update is written, and before it is taken back."""
+    with ThreadPoolExecutor() as threads:
+        answer = threads.submit(server.patch, path, {"config": {"user.refused": "yes"}})
+        within(10, "it is written", lambda: "user.refused" in server.get(path)["config"])
+        yield
+        with pytest.raises(ApiError, match="the host refuses"):
+            answer.result()
+    assert "user.refused" not in server.get(path)["config"]
+
+
+def test_a_change_of_the_root_volume_stays(refusing: Daemon) -> None:
+    volume = "/1.0/storage-pools/default/volumes/container/kept"
+    refusing.post("/1.0/containers", {"name": "kept", "source": {"type": "none"}})
+    with _refused_update(refusing, "/1.0/containers/kept"):
+        refusing.patch(volume, {"description": "meanwhile", "config": {"user.mine": "yes"}})
+    found = refusing.get(volume)
+    assert (found["description"], found["config"].get("user.mine")) == ("meanwhile", "yes")
+
+
+def test_a_container_that_has_ended_stays_stopped(refusing: Daemon, image: bytes) -> None:
+    path, fingerprint = "/1.0/containers/ended", refusing.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
+    refusing.post("/1.0/containers", {"name": "ended", "source": {"type": "image", "fingerprint": fingerprint}})
+    refusing.put(f"{path}/state", {"action": "start"})
+    init = refusing.get(f"{path}/state")["pid"]
+    assert init > 1
+    os.kill(init, signal.SIGKILL)
+    within(10, "its report waits", lambda: "state not reported yet" in refusing.output())
+    with _refused_update(refusing, path):
+        pass
+    found = refusing.get(path)
+    assert (found["status"], found["config"]["volatile.last_state.power"]) == ("Stopped", "STOPPED")
