@@ -107,24 +107,24 @@ class Lifecycle:
         """Changes a container, and applies to a running one what can be: `change` gives the fields of `rules.update`
         from what the container is, after `check` has let it pass."""
 
-        def write(draft: Draft) -> Expanded:
+        def write(draft: Draft) -> tuple[Expanded, Expanded]:
             old = expand(draft, id)
             check(old)
             rules.update(draft, id, self.host, **change(old))
-            return old
+            return old, expand(draft, id)
 
         async with self._node.locks.hold(id, "update"), self.runner.alone(id):
             await self._check_raw(found := self._get(id), change)
             name = found.name
             with self.data.resizing(found, change(found)):
-                old = await self._node.store.transact(write, author=author, request=f"update container {name}")
+                old, new = await self._node.store.transact(write, author=author, request=f"update container {name}")
                 try:
                     await checks.check_next_start(self._node, self.runner, id)
                     async with self.runner.maas.changing(old, self._get(id)):
                         await self._apply(id, old)
                 except Exception:  # Whatever it is, the documents must not want what is not in force.
                     await self._node.store.transact(
-                        lambda draft: rules.restore(draft, old, self.host),
+                        lambda draft: rules.restore(draft, old, new, self.host),
                         author=author,
                         request=f"take back an update of {name}",
                     )

@@ -209,16 +209,25 @@ def check_volatile(old: Expanded, config: Mapping[str, str]) -> None:
         raise NodeError(str(error)) from None
 
 
-def restore(draft: Draft, old: Expanded, host: Host) -> None:
-    """Takes back an update that the host refused. What others write without waiting for an update stays: the keys of
-    the root volume, and reports of how the container is."""
-    current = _get(draft, old.id)
-    written, kept = draft.get(STATUS, old.id) or Status(), old.status.volatile
-    volatile.put_back(draft, old.id, current.member, host.range, old.config, kept, written.volatile)
-    volume = {"volume": current.volume, "volume_description": current.volume_description}
-    put(draft, old.id, current, msgspec.structs.replace(old.container, **volume))
-    reported = {key: value for key, value in written.volatile.items() if key.startswith("volatile.last_state.")}
-    draft.put(STATUS, old.id, msgspec.structs.replace(written, volatile=kept | reported))
+def restore(draft: Draft, old: Expanded, new: Expanded, host: Host) -> None:
+    """Takes back an update from `old` to `new` that the host refused. What others write without waiting for an update
+    stays: reports, the keys of the root volume, the new name of a custom one. So does all of a container that another
+    member has taken over."""
+    now = expand(draft, old.id)
+    if now.container.member != host.member:
+        return
+    kept = _undone(old.status.volatile, new.status.volatile, now.status.volatile)
+    volatile.put_back(draft, old.id, host.member, host.range, old.config, kept, now.status.volatile)
+    fields = _undone(*(msgspec.structs.asdict(one.container) for one in (old, new, now)))
+    fields["devices"] = _undone(*(one.container.devices for one in (old, new, now)))
+    put(draft, old.id, now.container, Container(**fields))
+    draft.put(STATUS, old.id, msgspec.structs.replace(now.status, volatile=kept))
+
+
+def _undone(old: Mapping[str, Any], new: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:
+    """`now`, with the keys that differ between `old` and `new` as they were."""
+    sources = {key: now if old.get(key) == new.get(key) else old for key in {**old, **now}}
+    return {key: source[key] for key, source in sources.items() if key in source}
 
 
 def restore_snapshot(draft: Draft, id: str, snapshot: str, host: Host, *, stateful: bool = False) -> None:

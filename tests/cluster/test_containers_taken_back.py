@@ -82,3 +82,13 @@ def test_a_container_that_has_ended_stays_stopped(refusing: Daemon, image: bytes
         pass
     found = refusing.get(path)
     assert (found["status"], found["config"]["volatile.last_state.power"]) == ("Stopped", "STOPPED")
+
+
+def test_the_new_name_of_a_custom_volume_stays(refusing: Daemon) -> None:
+    path, volumes = "/1.0/containers/user", "/1.0/storage-pools/default/volumes"
+    disk = {"type": "disk", "pool": "default", "source": "custom/before", "path": "/mnt"}
+    refusing.post(volumes, {"name": "before", "type": "custom"})
+    refusing.post("/1.0/containers", {"name": "user", "source": {"type": "none"}, "devices": {"data": disk}})
+    with _refused_update(refusing, path):
+        refusing.post(f"{volumes}/custom/before", {"name": "after"})
+    assert refusing.get(path)["devices"]["data"]["source"] == "custom/after"

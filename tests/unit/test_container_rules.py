@@ -330,3 +330,25 @@ def test_processes_move_only_to_where_their_name_and_ids_stay_the_same(world: Wo
         world.do(lambda draft: move_rules.complete(draft, "c1", "c1", "op", elsewhere, live=True))
     world.do(lambda draft: move_rules.complete(draft, "c1", "c1", "op", rules.Host(2, 7, HOST.range), live=True))
     assert expand(world.view, "c1").container.member == 2
+
+
+def test_an_update_that_is_taken_back_brings_back_no_templates_that_were_applied(world: World) -> None:
+    world.create("c1")
+    old = expand(world.view, "c1")
+    world.update("c1", description="refused")
+    new = expand(world.view, "c1")
+    world.do(lambda draft: rules.transition(draft, "c1", RUNNING, apply_template=None))
+    world.do(lambda draft: rules.restore(draft, old, new, HOST))
+    found = expand(world.view, "c1")
+    assert found.container == old.container and "volatile.apply_template" not in found.config
+
+
+def test_an_update_that_is_taken_back_leaves_a_container_with_who_has_taken_it_over(world: World) -> None:
+    world.create("c1")
+    old = expand(world.view, "c1")
+    world.update("c1", description="refused")
+    new = expand(world.view, "c1")
+    world.do(lambda draft: move_rules.begin(draft, "c1", "c1", "take", is_abandoned=True))
+    world.do(lambda draft: move_rules.complete(draft, "c1", "c1", "take", rules.Host(2, 1, HOST.range)))
+    world.do(lambda draft: rules.restore(draft, old, new, HOST))
+    assert expand(world.view, "c1").container.member == 2
