@@ -6,6 +6,7 @@ Owns what is downloaded and what is here already, and what the image is then; re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 
@@ -80,8 +81,8 @@ class Downloads:
                 return self._known(found) is None and await self._images.publish(incoming, image, author)
 
     async def _keep(self, source: Remote, found: Found, author: str, kept: Kept) -> None:
-        if (known := self._known(found)) is not None:
-            wanted = kept.lay_over(known, source, found)
+        if self._known(found) is not None:
+            wanted = partial(kept.lay_over, source=source, found=found)
             await self._node.store.transact(
                 lambda draft: rules.keep(draft, found.fingerprint, wanted, source.server),
                 author=author,

@@ -5,7 +5,7 @@ Owns LXD's words; refuses to touch files."""
 import re
 import time
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TypedDict, Unpack
 
 import msgspec
@@ -123,14 +123,15 @@ def amend(draft: Draft, fingerprint: str, **asked: Unpack[Amendment]) -> None:
         draft.put(IMAGES, fingerprint, changed)
 
 
-def keep(draft: Draft, fingerprint: str, wanted: Image, server: str) -> None:
-    """Somebody asks `server` for an image that is here. One that came with a container is kept as `wanted` from now on.
-    NodeError for one that another server updates: the names that it gets would go to whatever that one lists next."""
+def keep(draft: Draft, fingerprint: str, wanted: Callable[[Image], Image], server: str) -> None:
+    """Somebody asks `server` for an image that is here. One that came with a container is kept from now on, as
+    `wanted` makes it. NodeError for one that another server updates: the names that it gets would go to whatever that
+    one lists next."""
     image = draft.get(IMAGES, fingerprint)
     if image is None or image.phase != "created":
         return
     if image.cached and not aliases(draft, fingerprint):
-        draft.put(IMAGES, fingerprint, wanted)
+        draft.put(IMAGES, fingerprint, wanted(image))
     elif image.auto_update and image.update_source is not None and image.update_source.server != server:
         raise NodeError(
             f"Image {fingerprint[:12]} is here already, and is kept up to date from {image.update_source.server}: "

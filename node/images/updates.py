@@ -5,6 +5,7 @@ Owns when that is due, and has the leader's member do it; refuses to know how a 
 
 import time
 from collections.abc import Iterator
+from functools import partial
 
 import structlog
 import trio
@@ -16,7 +17,7 @@ from lxdnode.node.images.downloads import Downloads, Kept, Report
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import USES, Use
 from lxdnode.node.node import Node
-from lxdnode.node.store.documents import View
+from lxdnode.node.store.documents import Draft, View
 from lxdnode.raft.log import Log
 
 logger = structlog.get_logger(__name__)
@@ -31,10 +32,20 @@ _UPDATES, _EXPIRY = "images.auto_update_interval", "images.remote_cache_expiry"
 def expired(view: View, days: int, now: float) -> Iterator[str]:
     """The fingerprints of the images that came with containers, and of which none was made for so many days (0: of
     none). `now`: Unix time."""
-    for fingerprint, image in rules.all_images(view):
-        used = (view.get(USES, fingerprint) or Use()).last_used_at or image.uploaded_at
-        if image.cached and days > 0 and used + days * _DAY <= now:
-            yield fingerprint
+    return (fingerprint for fingerprint, _image in rules.all_images(view) if _is_expired(view, fingerprint, days, now))
+
+
+def _is_expired(view: View, fingerprint: str, days: int, now: float) -> bool:
+    image = rules.find(view, fingerprint)[1]
+    used = (view.get(USES, fingerprint) or Use()).last_used_at or image.uploaded_at
+    return image.cached and days > 0 and used + days * _DAY <= now
+
+
+def _condemn_expired(draft: Draft, fingerprint: str, days: int) -> bool:
+    """Deletes an image unless it was used, or copied to be kept, since it was found; whether it did. NotFound."""
+    if is_due := _is_expired(draft, fingerprint, days, time.time()):
+        rules.condemn(draft, fingerprint)
+    return is_due
 
 
 class Updates:
@@ -105,8 +116,11 @@ class Updates:
     async def _expire(self, days: int) -> None:
         for fingerprint in list(expired(self._node.store.view(), days, time.time())):
             try:
-                await self._images.delete(fingerprint, self._author)
-                logger.info("image expired", fingerprint=fingerprint)
+                rule = partial(_condemn_expired, fingerprint=fingerprint, days=days)
+                request = f"delete image {fingerprint[:12]}"
+                if await self._node.store.transact(rule, author=self._author, request=request):
+                    await self._images.reconcile(fingerprint)
+                    logger.info("image expired", fingerprint=fingerprint)
             except Exception as error:
                 # As above; what is left is removed by the reconciler, or the next day.
                 logger.warning(
