@@ -46,7 +46,9 @@ def take_back(draft: Draft, id: str, member: int) -> bool:
     if container is None or container.member != member:
         return False
     if container.phase == "moving":
-        draft.put(CONTAINERS, id, msgspec.structs.replace(container, phase="created", operation=""))
+        container = msgspec.structs.replace(container, phase="created", operation="")
+    # Also when it does not move: a `begin` whose outcome is unknown may still come, and nobody would end that move.
+    draft.put(CONTAINERS, id, container)
     return True
 
 
