@@ -143,10 +143,13 @@ async def test_a_group_goes_after_its_volume(pool: Btrfs) -> None:
     await trio.run_process(["btrfs", "qgroup", "create", "1/100", pool.mount_point])
     quotas.tidy(pool.mount_point)
     assert len(list(groups.glob("1_*"))) == 2
+    own = groups / f"0_{subvolumes.identify(pool.path(C1)).number}"
     await pool.delete_volume(C1)
     subvolumes.sync(pool.mount_point)
     await trio.run_process(["btrfs", "-q", "subvolume", "sync", "-s", "1", pool.mount_point])
     subvolumes.sync(pool.mount_point)
+    if own.exists():
+        pytest.skip("this kernel keeps the qgroups of subvolumes that are gone")
     quotas.tidy(pool.mount_point)
     assert [one.name for one in groups.glob("1_*")] == ["1_100"]
 
