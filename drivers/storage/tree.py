@@ -16,7 +16,8 @@ from lxdnode.drivers.storage.base import Still, is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.rsync import VANISHED
 
-_OPTIONS = ("-a", "-HAX", "--sparse", "--devices", "--delete", "--checksum", "--numeric-ids")
+_OPTIONS = ("-a", "-HAX", "--sparse", "--devices", "--delete", "--checksum", "--numeric-ids", "--stderr=all")
+"""Without the last, the process that writes hands its complaint to another one, which may be ended before it tells."""
 _FILL = ("-dR", "--preserve=mode,ownership,timestamps,links,xattr", "--reflink=auto")
 _SLEEP = ("clock_nanosleep",)
 """When its work is done, rsync sleeps twice for 20 ms before it looks whether its other processes have ended. Where it
