@@ -148,6 +148,7 @@ BEYOND = (
     Extension("storage_volume_state", "proven"),
     Extension("custom_volume_refresh", "proven"),
     Extension("storage_pool_loop_resize", "proven"),
+    Extension("storage_shifted", "proven"),
 )
 EXTENSIONS = (*LEVEL, *BEYOND)
 ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]

@@ -15,7 +15,7 @@ from lxdnode.node.errors import Invalid, NodeError, NotFound, NotImplementedHere
 from lxdnode.node.members.rules import name_of
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.storage import snapshot_rules, volume_rules
-from lxdnode.node.storage.records import POOLS, Pool, on_host
+from lxdnode.node.storage.records import POOLS, PREFIX, Pool, on_host
 from lxdnode.node.storage.records import Volume as Record
 from lxdnode.node.storage.volume_copies import Target
 from lxdnode.node.store.documents import Draft, View
@@ -50,7 +50,9 @@ async def create_volume(call: Call) -> Response:
     if member not in (None, call.node.member):
         return forward(call, member)
     volume_rules.check_new(call.arguments.get("type", body.type), body.name)
-    fresh = Record(name=body.name, member=call.node.member, description=body.description, config=body.config)
+    fresh = Record(
+        name=body.name, member=call.node.member, description=body.description, config=body.config, prefix=PREFIX
+    )
     if body.content_type not in ("", "filesystem"):
         raise Invalid(f'Volumes of content type "{body.content_type}" are for virtual machines: there are none here')
     if body.source.type not in ("", "copy", "migration"):

@@ -15,6 +15,9 @@ _FILESYSTEM = one_of("btrfs", "ext4", "xfs")
 LAST_MAP, NEXT_MAP = "volatile.idmap.last", "volatile.idmap.next"
 MAPS = (LAST_MAP, NEXT_MAP)
 """The keys of a volume that say how its files are."""
+SHIFTED = "security.shifted"
+CUSTOM = (SHIFTED, "snapshots.expiry")
+"""The keys that only custom volumes take."""
 
 
 def id_map(value: str) -> None:
@@ -98,6 +101,7 @@ VOLUME = Table(
         Key("size", size, live=True, doc="Size; bytes with a unit."),
         Key("block.filesystem", _FILESYSTEM, extension="storage_block_filesystem_btrfs", doc="File system."),
         Key("block.mount_options", live=True, doc="Mount options, at the next mount."),
+        Key(SHIFTED, boolean, live=True, extension="storage_shifted", doc="Containers of any id maps can share it."),
         Key("snapshots.expiry", _expiry, live=True, extension="custom_volume_snapshot_expiry", doc="Such as 1d 12H."),
         Key("zfs.remove_snapshots", boolean, live=True, doc="A restore may remove newer snapshots."),
         Key("zfs.use_refquota", boolean, live=True, doc="The quota leaves snapshots out."),
@@ -179,7 +183,7 @@ def fixed_pool_keys(driver: str, changed: Iterable[str]) -> list[str]:
 
 def fixed_volume_keys(driver: str, changed: Iterable[str]) -> list[str]:
     """Those of the changed keys that a volume in a pool of this driver keeps for its life, sorted."""
-    return _fixed(changed, (*_VOLUME_CHANGES[driver], "snapshots.expiry"))
+    return _fixed(changed, (*_VOLUME_CHANGES[driver], *CUSTOM))
 
 
 def _fixed(changed: Iterable[str], changeable: tuple[str, ...]) -> list[str]:

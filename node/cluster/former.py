@@ -24,7 +24,7 @@ from lxdnode.node.containers.records import CONTAINERS, expand
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import NotFound
 from lxdnode.node.storage import volume_rules
-from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
+from lxdnode.node.storage.records import POOLS, PREFIX, VOLUME_SNAPSHOTS, VolumeSnapshot, on_host
 from lxdnode.node.storage.records import Volume as Custom
 from lxdnode.node.store.documents import View
 from lxdnode.raft import recovery
@@ -57,10 +57,9 @@ class Store:
         """What it says of a volume of this server."""
         try:
             if volume.kind is Kind.CUSTOM:
-                pool_id, _ = self.view.named(POOLS, pool)
-                held = volume_rules.holders(self.view, pool_id, volume.name)
-                id = next(id for member, id in held.items() if self._has(pool, member))
-                return Former(volume_rules.get(self.view, pool_id, id), f"as in {self.name}")
+                there = volume_rules.all_volumes(self.view, self.view.named(POOLS, pool)[0])
+                was = next(one for _id, one in there if on_host(one) == volume and self._has(pool, one.member))
+                return Former(was, f"as in {self.name}")
             if volume.kind is Kind.CUSTOM_SNAPSHOT:
                 return self._find_snapshot(pool, volume.name)
             return self._find_container(pool, *volume.name.split("/"))
@@ -110,7 +109,9 @@ def recall(pool: str, volume: Volume, path: Path, known: Iterable[Store], host: 
     if volume.kind is Kind.CUSTOM:
         shifted = _map_on_disk(path, host)
         config = dict.fromkeys(MAPS, shifted) if idmap.decode(shifted) else {}
-        return Former(Custom(name=volume.name, member=0, config=config), "without configuration")
+        name = volume.name.removeprefix(PREFIX) or volume.name
+        custom = Custom(name=name, member=0, config=config, prefix=volume.name.removesuffix(name))
+        return Former(custom, "without configuration")
     return Former(_guess(volume.name, path, host), _GUESSED)
 
 
@@ -134,8 +135,7 @@ def _guess(name: str, volume: Path, host: Range | None) -> Saved:
 
 
 def _map_on_disk(root: Path, host: Range | None) -> str:
-    """Files are shifted only where the kernel cannot map their owners: then the container's root is one of the ids that
-    this host gives to containers."""
+    """Where files are shifted, the container's root is one of the ids that this host gives to containers."""
     owner = root.stat().st_uid
     if host is None or owner < host.base:
         return idmap.encode(())

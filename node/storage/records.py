@@ -4,6 +4,7 @@ names its pool and member."""
 from collections.abc import Mapping
 from typing import Literal
 
+from lxdnode.drivers.config import is_true
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
@@ -13,6 +14,8 @@ from lxdnode.node.store.documents import Record, Table
 VolumeKind = Literal["custom", "image", "container"]
 """What clients call a volume."""
 VolumePhase = Literal["pending", "created", "deleting"]
+PREFIX = "default_"
+"""Stands before the name of a new custom volume on the host. LXD has its project there, and scripts know that."""
 
 
 class Pool(Definition, frozen=True):
@@ -25,7 +28,7 @@ class Volume(Record, frozen=True):
     """`(volumes, POOL, ID)`: a custom volume, or an unpacked image (`kind`), whose name is its fingerprint. `member`:
     number of the member that has it; `incarnation`: of the daemon that makes a pending one, so that its successor knows
     that nobody does. That of a container has no such document: `volume_rules.root_volumes` makes one of what the
-    container's says."""
+    container's says. `prefix`: `PREFIX`, or none for a custom volume that an earlier version has made."""
 
     name: str
     member: int
@@ -34,6 +37,13 @@ class Volume(Record, frozen=True):
     config: dict[str, str] = {}
     phase: VolumePhase = "created"
     incarnation: int = 0
+    prefix: str = ""
+
+    @property
+    def is_mapped(self) -> bool:
+        """Whether the kernel is to map the owners of its files, so that containers of any id maps can share it.
+        Earlier versions had that for all volumes, and theirs keep it."""
+        return is_true(self.config.get(keys.SHIFTED, "" if self.prefix else "true"))
 
 
 class VolumeSnapshot(Record, frozen=True):
@@ -73,7 +83,7 @@ def names_of(pool: str, volume: Volume) -> str:
 def on_host(volume: Volume) -> HostVolume:
     """A volume as drivers know it."""
     is_snapshot = volume.kind == "container" and "/" in volume.name
-    return HostVolume(Kind.SNAPSHOT if is_snapshot else Kind(volume.kind), volume.name, volume.config)
+    return HostVolume(Kind.SNAPSHOT if is_snapshot else Kind(volume.kind), volume.prefix + volume.name, volume.config)
 
 
 def snapshot_on_host(id: str, config: Mapping[str, str] | None = None) -> HostVolume:

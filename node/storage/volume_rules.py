@@ -19,6 +19,7 @@ from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.storage.records import (
     KIND,
     POOLS,
+    PREFIX,
     VOLUME_SNAPSHOTS,
     VOLUMES,
     Pool,
@@ -123,8 +124,17 @@ def reserve(draft: Draft, pool_id: str, pool: Pool, fresh: Volume) -> str:
         draft.name(names_of(pool_id, fresh), fresh.name, id)
     except AlreadyExists:
         raise NodeError(f"a storage volume of type {fresh.kind} does already exist") from None
+    _check_place(draft, pool_id, fresh)
     draft.put(VOLUMES, id, msgspec.structs.replace(fresh, phase="pending"), pool_id)
     return id
+
+
+def _check_place(view: View, pool_id: str, volume: Volume) -> None:
+    """NodeError when a volume would lie where another one does: `default_NAME` of an earlier version, and NAME."""
+    name = PREFIX + volume.name if volume.prefix else volume.name.removeprefix(PREFIX)
+    id = view.find(names_of(pool_id, volume), name) if name != volume.name else None
+    if id is not None and on_host(get(view, pool_id, id)) == on_host(volume):
+        raise NodeError(f'Volume "{name}" lies where "{volume.name}" would: choose another name')
 
 
 def confirm(draft: Draft, pool_id: str, id: str) -> None:
@@ -143,7 +153,10 @@ def replace(draft: Draft, pool: tuple[str, Pool], id: str, description: str, con
     volume = get(draft, pool_id, id)
     new = {key: volume.config[key] for key in keys.MAPS if key in volume.config} | filled(config)
     _check_change(record.driver, volume, new)
-    draft.put(VOLUMES, id, msgspec.structs.replace(volume, description=description, config=new), pool_id)
+    changed = msgspec.structs.replace(volume, description=description, config=new)
+    if changed.is_mapped != volume.is_mapped and (names := ", ".join(_running(draft, record.name, volume))):
+        raise NodeError(f"Cannot modify shifting with running instances using the volume: stop {names}")
+    draft.put(VOLUMES, id, changed, pool_id)
 
 
 def replace_root(draft: Draft, pool: Pool, name: str, description: str, config: Mapping[str, str]) -> None:
@@ -167,8 +180,8 @@ def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
             f'The [size] properties cannot be changed for "{driver}" storage volumes of containers: the root disk says '
             f"it (lxc config device set {volume.name} root size=...)"
         )
-    if volume.kind != "custom" and "snapshots.expiry" in new:
-        raise Invalid("the key snapshots.expiry can be used with custom storage volumes only")
+    if volume.kind != "custom" and (wrong := sorted(new.keys() & keys.CUSTOM)):
+        raise Invalid(f"the key {wrong[0]} can be used with custom storage volumes only")
     try:
         keys.check_volume(driver, new)
     except InvalidKey as error:
@@ -193,7 +206,9 @@ def rename(draft: Draft, pool: tuple[str, Pool], id: str, name: str) -> None:
     check_renamable(draft, record.name, volume)
     draft.name(kind, name, id, f"Name '{name}' already in use")
     draft.unname(kind, volume.name)
-    draft.put(VOLUMES, id, msgspec.structs.replace(volume, name=name), pool_id)
+    renamed = msgspec.structs.replace(volume, name=name)
+    _check_place(draft, pool_id, renamed)
+    draft.put(VOLUMES, id, renamed, pool_id)
     _rewrite_users(draft, record.name, volume, record.name, name)
 
 
@@ -226,12 +241,18 @@ def _rewrite_users(draft: Draft, pool: str, volume: Volume, new_pool: str, new: 
 
 def check_renamable(view: View, pool: str, volume: Volume) -> None:
     """Refuses while a container that uses the volume runs, or names it in a way that is not rewritten."""
-    for id, container in _containers_near(view, pool, volume):
-        found = expand(view, id)
-        if found.status.state != STOPPED and any(_uses(disk, pool, volume.name) for disk in found.devices.values()):
-            raise NodeError("Volume is still in use by running containers")
+    if _running(view, pool, volume):
+        raise NodeError("Volume is still in use by running containers")
+    for _id, container in _containers_near(view, pool, volume):
         if any(_uses(disk, pool, volume.name) and "/" not in disk["source"] for disk in container.devices.values()):
             raise NodeError(f'storage volume "{volume.name}" on storage pool "{pool}" is attached to containers')
+
+
+def _running(view: View, pool: str, volume: Volume) -> list[str]:
+    """The names of the containers that run with a volume, sorted."""
+    near = (expand(view, id) for id, _container in _containers_near(view, pool, volume))
+    running = (one for one in near if one.status.state != STOPPED)
+    return sorted(one.name for one in running if any(_uses(disk, pool, volume.name) for disk in one.devices.values()))
 
 
 def condemn(draft: Draft, pool: tuple[str, Pool], id: str) -> None:

@@ -134,10 +134,11 @@ class Volumes:
         async with self._node.locks.hold(id, "rename"), Undo() as undo:
             old = volume_rules.get(self._node.store.view(), pool_id, id)
             self._dry_run(lambda draft: volume_rules.rename(draft, draft.named(POOLS, pool), id, name))
-            self._node.notes.put(_RENAMES, id, _Rename((old.name, name)))
+            before, after = on_host(old), on_host(msgspec.structs.replace(old, name=name))
+            self._node.notes.put(_RENAMES, id, _Rename((before.name, after.name)))
             undo.add("remove the intent", self._node.notes.delete, _RENAMES, id)
-            await driver.rename_volume(on_host(old), name)
-            undo.add(f"rename volume {old.name} back", driver.rename_volume, HostVolume(Kind.CUSTOM, name), old.name)
+            await driver.rename_volume(before, after.name)
+            undo.add(f"rename volume {old.name} back", driver.rename_volume, after, before.name)
             await self._write(
                 author,
                 f"rename volume {old.name}",
@@ -186,17 +187,17 @@ class Volumes:
         found = find_member(self._node.store.view(), self._node.member)
         return found.incarnation if found else 0
 
-    def path(self, pool: str, name: str) -> Path:
-        """Where a custom volume of this member is; `name` may be the `custom/NAME` of a device. NotFound."""
-        view = self._node.store.view()
-        name = name.removeprefix("custom/")
+    def of_disk(self, disk: Mapping[str, str]) -> tuple[Volume, Path]:
+        """The custom volume of this member that a device names, and where it is. NotFound."""
+        view, pool, name = self._node.store.view(), disk["pool"], disk["source"].removeprefix("custom/")
         pool_id, _record = view.named(POOLS, pool)
         holders = volume_rules.holders(view, pool_id, name)
         if self._node.member not in holders:
             found = ", ".join(member.name for number in holders if (member := find_member(view, number)))
             words = f"is on {found}: move the container there" if found else "is not there"
             raise NotFound(f'Storage volume "{name}" of type "custom" {words}')
-        return self._pools.driver(pool).path(HostVolume(Kind.CUSTOM, name))
+        volume = volume_rules.get(view, pool_id, holders[self._node.member])
+        return volume, self._pools.driver(pool).path(on_host(volume))
 
     # What a daemon that died has left.
 
@@ -224,10 +225,10 @@ class Volumes:
 
     async def _name_as_documented(self, id: str, names: tuple[str, str]) -> None:
         pool, volume = volume_rules.locate(self._node.store.view(), id)
-        driver, wrong = self._pools.driver(pool), names[volume.name == names[0]]
-        is_there = await driver.has_volume(on_host(volume))
-        if not is_there and await driver.has_volume(HostVolume(Kind.CUSTOM, wrong)):
-            await driver.rename_volume(HostVolume(Kind.CUSTOM, wrong), volume.name)
+        driver, right = self._pools.driver(pool), on_host(volume)
+        wrong = HostVolume(Kind.CUSTOM, names[right.name == names[0]])
+        if not await driver.has_volume(right) and await driver.has_volume(wrong):
+            await driver.rename_volume(wrong, right.name)
 
     def reconciler(self) -> Reconciler:
         """Finishes volumes that a former daemon of this member was making or removing."""

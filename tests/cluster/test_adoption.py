@@ -53,7 +53,7 @@ def test_what_came_after_a_backup_is_adopted_as_it_was(alone: Daemon, tmp_path: 
     assert alone.get("/1.0/containers") == []
 
     listed = out(alone, "adopt", "--dry-run")
-    for name in ("default/containers/new", "default/snapshots/new/old", "default/custom/vol"):
+    for name in ("default/containers/new", "default/snapshots/new/old", "default/custom/default_vol"):
         assert name in listed
     assert listed.count("as in raft.before-epoch-2") == 4 and alone.get("/1.0/containers") == []
     assert "4 done" in out(alone, "adopt", "--yes")

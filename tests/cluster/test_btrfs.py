@@ -120,7 +120,7 @@ def test_the_size_that_a_profile_gives_is_in_force_in_what_is_there(pool: Daemon
 def test_a_volume_takes_no_more_than_its_size(pool: Daemon) -> None:
     volume = f"{POOL}/volumes/custom/data"
     pool.post(f"{POOL}/volumes/custom", {"name": "data", "config": {"size": "10MiB"}})
-    file = pool.directory / "storage-pools/fast/custom/data/file"
+    file = pool.directory / "storage-pools/fast/custom/default_data/file"
     write = ("dd", "if=/dev/urandom", f"of={file}", "bs=1M", "count=20", "conv=fsync")
     assert "Disk quota exceeded" in _on_host(pool, *write)
     pool.patch(volume, {"config": {"size": "40MiB"}})

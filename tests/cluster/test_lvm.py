@@ -75,10 +75,10 @@ def test_a_root_disk_has_its_size(pool: Daemon, fingerprint: str) -> None:
 def test_a_volume_is_mounted_with_its_options(pool: Daemon) -> None:
     volumes = f"{POOL}/volumes/custom"
     pool.post(volumes, {"name": "data", "config": {"size": "64MiB", "block.mount_options": "noatime,discard"}})
-    assert "noatime" in _mounted(pool, "custom/data", "OPTIONS").split(",")
+    assert "noatime" in _mounted(pool, "custom/default_data", "OPTIONS").split(",")
     pool.put(f"{volumes}/data", {"config": {"size": "64MiB", "block.mount_options": "nodiratime"}})
     pool.post(f"{volumes}/data", {"name": "renamed"})
-    assert "nodiratime" in _mounted(pool, "custom/renamed", "OPTIONS").split(",")
+    assert "nodiratime" in _mounted(pool, "custom/default_renamed", "OPTIONS").split(",")
     pool.delete(f"{volumes}/renamed")
 
 

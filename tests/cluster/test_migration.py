@@ -279,9 +279,9 @@ def test_a_custom_volume_goes_to_another_server(pair: tuple[Daemon, Daemon], mod
     one, other = pair
     if mode == "pull":
         one.lxc("storage", "volume", "create", "default", "data")
-        (one.directory / "storage-pools/default/custom/data/file").write_text("content")
+        (one.directory / "storage-pools/default/custom/default_data/file").write_text("content")
     one.lxc("storage", "volume", "copy", "this:default/data", f"other:default/{mode}", "--mode", mode)
-    assert (other.directory / f"storage-pools/default/custom/{mode}/file").read_text() == "content"
+    assert (other.directory / f"storage-pools/default/custom/default_{mode}/file").read_text() == "content"
     other.lxc("storage", "volume", "delete", "default", mode)
     assert one.get("/1.0/storage-pools/default/volumes/custom/data")["name"] == "data"
 
@@ -319,7 +319,7 @@ def test_a_volume_whose_files_do_not_come_can_be_given_up(pair: tuple[Daemon, Da
     if refresh:
         server.delete(f"{url}/stalls")
     assert f"{url}/stalls" not in server.get(url)
-    assert not (server.directory / "storage-pools/default/custom/stalls").exists()
+    assert not (server.directory / "storage-pools/default/custom/default_stalls").exists()
 
 
 def test_a_push_that_the_other_server_holds_up_can_be_given_up(pair: tuple[Daemon, Daemon]) -> None:

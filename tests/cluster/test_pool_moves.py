@@ -151,9 +151,9 @@ def test_what_has_moved_survives_a_power_cut(pools: Cluster, container: str, tmp
 def test_a_volume_that_has_moved_survives_a_power_cut(pools: Cluster, tmp_path: Path) -> None:
     volumes = "/1.0/storage-pools/{}/volumes/custom{}"
     pools[1].post(volumes.format("default", ""), {"name": "data"})
-    (pools[1].directory / "storage-pools/default/custom/data/mark").write_text("kept")
+    (pools[1].directory / "storage-pools/default/custom/default_data/mark").write_text("kept")
     pools[1].post(volumes.format("default", "/data"), {"name": "data", "pool": "fast"})
-    assert _on_disk(pools[1], tmp_path / "volume", "custom/data/mark") == "kept"
+    assert _on_disk(pools[1], tmp_path / "volume", "custom/default_data/mark") == "kept"
     pools[1].delete(volumes.format("fast", "/data"))
 
 

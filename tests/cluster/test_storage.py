@@ -51,7 +51,7 @@ def test_a_pool_lives_in_a_directory_of_the_client(server: Daemon, directory: Pa
     server.post(POOLS, {"name": "p1", "driver": "dir", "config": {"source": str(source)}})
     assert server.get(f"{POOLS}/p1")["config"] == {"source": str(source), "volatile.initial_source": str(source)}
     server.post(f"{POOLS}/p1/volumes/custom", {"name": "v1"})
-    assert (source / "custom/v1").is_dir()
+    assert (source / "custom/default_v1").is_dir()
     resources = server.get(f"{POOLS}/p1/resources")
     assert resources["space"]["total"] > resources["space"]["used"] > 0
     with pytest.raises(ApiError, match='storage pool "p1" has volumes attached to it'):
@@ -68,7 +68,7 @@ def test_a_pool_elsewhere_is_in_use_again_after_a_restart(server: Daemon, direct
     server.kill()  # with the daemon goes its mount namespace, and the pool's bind mount
     server.start().wait_ready()
     server.post(f"{POOLS}/p5/volumes/custom", {"name": "v2"})
-    assert {path.name for path in (source / "custom").iterdir()} == {"v1", "v2"}
+    assert {path.name for path in (source / "custom").iterdir()} == {"default_v1", "default_v2"}
     for name in ("v1", "v2"):
         server.delete(f"{POOLS}/p5/volumes/custom/{name}")
     server.delete(f"{POOLS}/p5")

@@ -18,10 +18,10 @@ def test_a_volume_is_made_copied_renamed_and_removed(server: Daemon) -> None:
     with pytest.raises(ApiError, match="a storage volume of type custom does already exist"):
         server.post(volumes, {"name": "v1", "type": "custom"})
     path = server.directory / "storage-pools/default/custom"
-    (path / "v1/file").write_text("x")
+    (path / "default_v1/file").write_text("x")
     server.post(volumes, {"name": "v2", "type": "custom", "source": {"type": "copy", "name": "v1", "pool": "default"}})
     server.post(f"{volumes}/custom/v2", {"name": "v3"})
-    assert (path / "v3/file").read_text() == "x"
+    assert (path / "default_v3/file").read_text() == "x"
     shown = server.get(f"{volumes}?recursion=1")
     assert [(volume["name"], volume["location"]) for volume in shown] == [("v1", "none"), ("v3", "none")]
     assert server.get(f"{volumes}/custom/v1")["config"] == {"user.a": "b"}
@@ -67,14 +67,14 @@ def test_a_volume_is_copied_and_moved_between_pools(cluster: Cluster) -> None:
     cluster[1].post(POOLS, {"name": "far", "driver": "dir"})
     volumes, far = f"{POOLS}/default/volumes", f"{POOLS}/far/volumes"
     cluster[1].post(f"{volumes}/custom?target=m2", {"name": "data", "description": "d"})
-    (cluster[2].directory / "storage-pools/default/custom/data/file").write_text("x")
+    (cluster[2].directory / "storage-pools/default/custom/default_data/file").write_text("x")
     source = {"type": "copy", "name": "data", "pool": "default"}
     cluster[3].post(f"{far}/custom?target=m2", {"name": "copied", "source": source})
-    assert (cluster[2].directory / "storage-pools/far/custom/copied/file").read_text() == "x"
+    assert (cluster[2].directory / "storage-pools/far/custom/default_copied/file").read_text() == "x"
     disk = {"type": "disk", "path": "/mnt", "source": "custom/data", "pool": "default"}
     cluster[1].post("/1.0/profiles", {"name": "moves", "devices": {"data": disk}})
     cluster[3].post(f"{volumes}/custom/data", {"name": "moved", "pool": "far"})
-    assert (cluster[2].directory / "storage-pools/far/custom/moved/file").read_text() == "x"
+    assert (cluster[2].directory / "storage-pools/far/custom/default_moved/file").read_text() == "x"
     assert cluster[1].get(volumes) == []
     assert cluster[1].get(f"{far}/custom/moved")["used_by"] == ["/1.0/profiles/moves"]
     assert cluster[1].get("/1.0/profiles/moves")["devices"]["data"]["pool"] == "far"
@@ -103,7 +103,7 @@ def test_a_copy_leaves_out_what_its_pool_does_not_take(cluster: Cluster) -> None
 def test_volumes_belong_to_members(cluster: Cluster) -> None:
     volumes = f"{POOLS}/default/volumes"
     cluster[1].post(f"{volumes}/custom?target=m2", {"name": "v1"})
-    assert (cluster[2].directory / "storage-pools/default/custom/v1").is_dir()
+    assert (cluster[2].directory / "storage-pools/default/custom/default_v1").is_dir()
     assert cluster[3].get(f"{volumes}/custom/v1")["location"] == "m2"
     assert cluster[1].get(f"{volumes}/custom") == []
     assert cluster[1].get(volumes) == [f"{volumes}/custom/v1"]
@@ -129,7 +129,7 @@ def test_a_volume_is_mounted_in_containers(cluster: Cluster, image: bytes) -> No
         cluster[1].put(f"/1.0/containers/{name}/state", {"action": "start"})
     cluster[3].lxc("exec", "v1", "--", "sh", "-c", "echo hello >/srv/file")
     assert cluster[1].lxc("exec", "v2", "--", "cat", "/srv/file").stdout == b"hello\n"
-    assert (cluster[2].directory / "storage-pools/default/custom/shared/file").read_text() == "hello\n"
+    assert (cluster[2].directory / "storage-pools/default/custom/default_shared/file").read_text() == "hello\n"
     shown = cluster[3].get(f"{volumes}/shared")
     assert shown["used_by"] == ["/1.0/containers/v1", "/1.0/containers/v2"]
     with pytest.raises(ApiError, match="The storage volume is still in use by containers or profiles"):

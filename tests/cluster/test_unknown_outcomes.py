@@ -50,12 +50,12 @@ def test_a_volume_has_its_files_when_the_daemon_died_before_its_new_name_was_kno
     try:
         with closing(UnixConnection(str(leader.socket), 20)) as connection:
             connection.request("POST", f"{VOLUMES}/old", json.dumps({"name": "new"}))
-            within(5, "the files are moved", (leader.mounted / files / "new").exists)
+            within(5, "the files are moved", (leader.mounted / files / "default_new").exists)
             leader.kill()
         within(10, "the others go on", lambda: cluster.leader() in others)
     finally:
         cluster.switch.heal(number)
     leader.start().wait_ready()
     assert leader.get(VOLUMES) == [f"{VOLUMES}/old"]
-    assert (leader.mounted / files / "old").exists()
+    assert (leader.mounted / files / "default_old").exists()
     leader.delete(f"{VOLUMES}/old")

@@ -1,4 +1,4 @@
-"""Custom volumes on a file system whose owners the kernel cannot map: their files are shifted to who uses them."""
+"""The files of custom volumes are shifted to who uses them, unless the kernel is to map their owners, and can."""
 
 import json
 import os
@@ -16,6 +16,7 @@ from tests.harness.daemons import ApiError, Daemon
 from tests.harness.overlays import unmappable
 
 URL = "/1.0/storage-pools/over/volumes/custom"
+USUAL = "/1.0/storage-pools/default/volumes/custom"
 DISK = {"type": "disk", "pool": "over", "source": "vol", "path": "/srv"}
 OTHER = {"security.idmap.isolated": "true"}
 Launch = Callable[..., str]
@@ -37,9 +38,9 @@ def over(mounted: Path, server: Daemon) -> Path:
 
 @pytest.fixture
 def files(over: Path, server: Daemon) -> Iterator[Path]:
-    """A volume `vol`, as the host sees it."""
-    server.post(URL, {"name": "vol"})
-    yield over / "custom/vol"
+    """A volume `vol`, as the host sees it. It asks in vain for its owners to be mapped."""
+    server.post(URL, {"name": "vol", "config": {"security.shifted": "true"}})
+    yield over / "custom/default_vol"
     server.delete(f"{URL}/vol")
 
 
@@ -72,7 +73,7 @@ def test_a_volume_belongs_to_the_container_that_uses_it(server: Daemon, launch: 
     assert (files / "f").stat().st_uid == base + 1000
     launch("two", data=DISK | {"path": "/mnt"})  # Of the same map.
     assert run(server, "two", "stat -c %u:%g /mnt/f") == "1000:5\n"
-    server.put(f"{URL}/vol", {"config": {}, "description": "x"})  # How the files are is not the client's to forget.
+    server.put(f"{URL}/vol", {"config": {"security.shifted": "true"}})  # How the files are is not forgotten.
     server.put("/1.0/containers/one/state", {"action": "restart", "force": True})
     assert run(server, "one", "stat -c %u:%g /srv/f") == "1000:5\n"
 
@@ -94,6 +95,53 @@ def test_containers_of_different_maps_take_turns(server: Daemon, launch: Launch)
     server.put("/1.0/containers/late/state", {"action": "stop", "force": True})
     server.patch("/1.0/containers/other-1", {"devices": {"data": DISK}})
     assert run(server, "other-1", "stat -c %u:%g /srv/f") == "1000:5\n"
+
+
+def _use(server: Daemon, launch: Launch, volume: str) -> tuple[Path, dict[str, str]]:
+    """Has a container `one` write into a volume of the default pool; returns that file, and the disk."""
+    disk = DISK | {"pool": "default", "source": volume}
+    run(server, launch("one", data=disk), "touch /srv/f; chown 1000:5 /srv/f")
+    [file] = server.directory.glob(f"storage-pools/default/custom/*{volume}/f")
+    return file, disk
+
+
+@pytest.mark.extension("storage_shifted")
+def test_containers_of_different_maps_share_a_volume_only_when_it_says_so(server: Daemon, launch: Launch) -> None:
+    server.lxc("storage", "volume", "create", "default", "both")
+    file, disk = _use(server, launch, "both")
+    assert file.parent.name == "default_both" and file.stat().st_uid > 1000
+    with pytest.raises(ApiError, match=r"are not identical.* set security\.shifted=true"):
+        launch("other", OTHER, data=disk)
+    with pytest.raises(ApiError, match="Cannot modify shifting with running instances using the volume: stop one"):
+        server.patch(f"{USUAL}/both", {"config": {"security.shifted": "true"}})
+    server.lxc("stop", "--force", "one")
+    server.lxc("storage", "volume", "set", "default", "both", "security.shifted=true")
+    server.lxc("start", "one", "other")
+    server.lxc("storage", "volume", "attach", "default", "both", launch("third", OTHER, no={"type": "none"}), "/srv")
+    assert {run(server, name, "stat -c %u:%g /srv /srv/f") for name in ("one", "other", "third")} == {"0:0\n1000:5\n"}
+    assert file.stat().st_uid == 1000
+
+
+def test_of_two_maps_that_start_at_once_one_gets_the_volume(server: Daemon, launch: Launch) -> None:
+    for name, config in (("one", {}), ("other", OTHER)):
+        server.lxc("stop", "--force", launch(name, config))
+    server.lxc("start", "one", "other", check=False)
+    [name] = (name for name in ("one", "other") if server.get(f"/1.0/containers/{name}")["status"] == "Running")
+    assert run(server, name, "stat -c %u:%g /srv") == "0:0\n"
+
+
+def test_a_volume_of_an_earlier_version_keeps_its_place_and_is_shared(server: Daemon, launch: Launch) -> None:
+    folder = server.directory / "storage-pools/default/custom"
+    (folder / "early").mkdir(parents=True)
+    server.command("adopt", "--yes")
+    file, disk = _use(server, launch, "early")
+    assert (file.parent.name, file.stat().st_uid) == ("early", 1000)
+    assert run(server, launch("other", OTHER, data=disk), "stat -c %u /srv/f") == "1000\n"
+    server.lxc("delete", "--force", "one", "other")
+    server.post(f"{USUAL}/early", {"name": "default_taken"})
+    with pytest.raises(ApiError, match='Volume "default_taken" lies where "taken" would'):
+        server.post(USUAL, {"name": "taken"})
+    assert (folder / "default_taken/f").exists()
 
 
 @pytest.mark.slow

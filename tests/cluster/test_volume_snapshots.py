@@ -32,7 +32,7 @@ class Pool:
         self.api.lxc("storage", "volume", "copy", f"{self.name}/{source}", target, *places, *words)
 
     def path(self, volume: str = "v", member: int = 2) -> Path:
-        return self.cluster[member].mounted / "storage-pools" / self.name / "custom" / volume
+        return self.cluster[member].mounted / "storage-pools" / self.name / "custom" / f"default_{volume}"
 
     def become(self, state: str) -> None:
         """Has `v` say a word in a file, whose size and time stay the same, and in a key."""

@@ -83,13 +83,13 @@ def test_a_container_and_a_volume_go_to_another_pool_as_streams(pool: Daemon, fi
     pool.post(f"{C1}/snapshots", {"name": "s1"})
     write(pool, "after")
     pool.post(f"{POOLS}/tank/volumes/custom", {"name": "data"})
-    (pool.mounted / "storage-pools/tank/custom/data/note").write_text("kept")
+    (pool.mounted / "storage-pools/tank/custom/default_data/note").write_text("kept")
     pool.post(POOLS, {"name": "other", "driver": "zfs", "config": {"size": "1GiB", "zfs.pool_name": "lxdn-other"}})
     pool.post(C1, {"migration": True, "pool": "other"})
     pool.post(f"{POOLS}/tank/volumes/custom/data", {"name": "data", "pool": "other"})
     origin = subprocess.check_output(["zfs", "list", "-H", "-o", "origin", "lxdn-other/snapshots/c1:s1"], text=True)
     assert origin.startswith("lxdn-other/containers/c1@")
-    assert (pool.mounted / "storage-pools/other/custom/data/note").read_text() == "kept"
+    assert (pool.mounted / "storage-pools/other/custom/default_data/note").read_text() == "kept"
     assert read(pool) == "after"
     pool.put(C1, {"restore": "s1"})
     assert read(pool) == "before"

@@ -116,8 +116,7 @@ class Volume:
         return found
 
     def _path(self, server: Daemon) -> Path:
-        name = f"default_{self._name}" if isinstance(server, Lxd) else self._name
-        return server.directory / "storage-pools/default/custom" / name
+        return server.directory / f"storage-pools/default/custom/default_{self._name}"
 
     def look(self, server: Daemon) -> Tree:
         config = self._config(server)

@@ -47,7 +47,7 @@ def test_a_link_in_a_shared_disk_leads_to_nothing_of_the_host(
     try:
         with suppress(ApiError):
             runs.change("stop", stateful=True)
-            part = guest.server.directory / "storage-pools/default/custom/v/part"
+            part = guest.server.directory / "storage-pools/default/custom/default_v/part"
             part.rmdir()
             part.symlink_to(outside.path)
             runs.change("start", stateful=True)

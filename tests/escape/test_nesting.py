@@ -55,10 +55,10 @@ def test_a_path_in_the_header_leads_down_from_the_top(server: Daemon, outside: O
 
 def test_a_link_takes_no_subvolume_out_of_its_volume(server: Daemon, fast: Path, outside: Outside) -> None:
     server.lxc("storage", "volume", "create", "fast", "victim")
-    victim = fast / "custom/victim"
+    victim = fast / "custom/default_victim"
     (victim / "empty").mkdir()
-    inside = f"{server.directory}/storage-pools/fast/custom/victim"
-    for target in (str(outside.path), inside, "../../../../custom/victim"):
+    inside = f"{server.directory}/storage-pools/fast/custom/default_victim"
+    for target in (str(outside.path), inside, "../../../../custom/default_victim"):
         whole = stream(command(SYMLINK, _15=b"out", _3=NUMBER, _17=target.encode()))
         for path in ("/out", "/out/new", "/out/empty", "/" + "x" * 300):
             with pytest.raises(ApiError, match="cannot be put into"):

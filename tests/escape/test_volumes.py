@@ -49,7 +49,7 @@ def test_a_program_that_changes_its_user_is_out_of_reach(server: Daemon, box: st
     script = "for d in /root /shared; do chmod 777 $d; cp /bin/busybox $d/; chmod 4755 $d/busybox; done"
     server.lxc("exec", "-T", box, "--", "sh", "-c", script)
     pool = server.directory / "storage-pools/default"
-    programs = [pool / f"containers/{box}/rootfs/root/busybox", pool / "custom/shared/busybox"]
+    programs = [pool / f"containers/{box}/rootfs/root/busybox", pool / "custom/default_shared/busybox"]
     assert not any(map(can_run, programs))
     pool.chmod(0o711)  # As a daemon of before has left it.
     server.end()

@@ -19,7 +19,7 @@ from tests.harness.namespaces import run
 def faults(server: Daemon, pool: str) -> Iterator[str]:
     """In words; none when the host has just what the volumes need that the server lists."""
     listed = server.get(f"/1.0/storage-pools/{pool}/volumes?recursion=1")
-    volumes = [Volume(Kind.SNAPSHOT if "/" in one["name"] else Kind(one["type"]), one["name"]) for one in listed]
+    volumes = [_on_host(one["type"], one["name"]) for one in listed]
     top = f"{server.directory}/storage-pools/{pool}/"
     yield from _compare("mount", _mounts(top), (f"{top}{one.path}" for one in _in_use(volumes)))
     driver = server.get(f"/1.0/storage-pools/{pool}")["driver"]
@@ -31,6 +31,10 @@ def remains(server: Daemon) -> Iterator[str]:
     yield from _compare("mount", _mounts(f"{server.directory}/storage-pools/"), [])
     yield from _compare("file", map(str, server.directory.glob("disks/*")), [])
     yield from _compare("device", [*_loops(), *_nodes(), *_mappings()], [])
+
+
+def _on_host(kind: str, name: str) -> Volume:
+    return Volume(Kind.SNAPSHOT if "/" in name else Kind(kind), f"default_{name}" if kind == "custom" else name)
 
 
 def _compare(what: str, found: Iterable[str], wanted: Iterable[str]) -> Iterator[str]:

@@ -114,5 +114,5 @@ def mark_of(server: Daemon, volume: str) -> str:
 
 
 def _files(server: Daemon, pool: str, kind: str, name: str) -> Path:
-    below = f"custom/{name}" if kind == "custom" else f"containers/{name}/rootfs"
+    below = f"custom/default_{name}" if kind == "custom" else f"containers/{name}/rootfs"
     return server.directory / "storage-pools" / pool / below

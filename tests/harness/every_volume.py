@@ -25,8 +25,8 @@ def _fill(ground: Ground) -> None:
 
 
 def _touch(ground: Ground) -> None:
-    (ground.server.mounted / "storage-pools/default/custom/v/file").touch()
-    sync_file_system(ground.server.mounted / "storage-pools/default/custom/v")
+    (ground.server.mounted / "storage-pools/default/custom/default_v/file").touch()
+    sync_file_system(ground.server.mounted / "storage-pools/default/custom/default_v")
 
 
 def _snapshot(ground: Ground, name: str = "new") -> None:

@@ -16,18 +16,17 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.idmap import IdMap, can_map, decode, encode, is_same
 from lxdnode.drivers.host.shift import shift
-from lxdnode.drivers.storage.base import Kind
-from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.storage import tree
 from lxdnode.drivers.storage.btrfs import nesting
-from lxdnode.drivers.storage.keys import LAST_MAP
+from lxdnode.drivers.storage.keys import LAST_MAP, SHIFTED
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.intents import SHIFTS
-from lxdnode.node.containers.records import Expanded, expand
+from lxdnode.node.containers.records import CONTAINERS, Expanded, expand
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.node import Node
 from lxdnode.node.storage import volume_copies, volume_rules, volume_snapshots
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import Volume
+from lxdnode.node.storage.records import Volume, on_host
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
 
@@ -85,6 +84,7 @@ class Shifts:
         except OSError as error:
             raise DriverError(f"The owners of the files in {path} cannot be changed: {error.strerror}") from error
         await trio.to_thread.run_sync(nesting.set_read_only, path, read_only, True)
+        await tree.sync(path)
         await self._node.store.transact(
             lambda draft: self._record(draft, id, encode(new)),
             author=f"member:{self._node.member}",
@@ -133,16 +133,17 @@ def _of_root(found: Expanded) -> IdMap:
 
 
 class VolumeOwners:
-    """Those of custom volumes, by id. Where the kernel maps owners by the mount nothing stays shifted, and any
-    containers share a volume. Methods raise DriverError or NodeError."""
+    """Those of custom volumes, by id. Their files are shifted to the map of who uses them, as in LXD. With
+    `security.shifted` the kernel maps them where it can, and any containers share a volume. Methods raise DriverError
+    or NodeError."""
 
     def __init__(self, node: Node, pools: Pools, users: Users) -> None:
         self._node = node
         self._pools = pools
         self._shifts = Shifts(node, volume_snapshots.SHIFTS, volume_rules.note_map)
         self._users = users
-        self._starting: list[str] = []
-        """The volumes with which containers are about to run, once for each."""
+        self._starting: list[tuple[str, str]] = []
+        """(container, volume) for the volumes with which containers are about to run."""
 
     @asynccontextmanager
     async def fitted(self, container: str, disks: Iterable[Mapping[str, str]], idmap: IdMap) -> AsyncIterator[None]:
@@ -150,27 +151,28 @@ class VolumeOwners:
         block, at the end of which it runs with them. DriverError while another one uses them by another map."""
         async with AsyncExitStack() as stack:
             for id in sorted(self._volumes(disks)):
-                volume, path = self._find(id)
-                if volume_snapshots.is_being_restored(self._node.notes, id):
-                    raise DriverError(f'Storage volume "{volume.name}" is being restored: try again after that')
-                if self._node.locks.holder(id) == volume_copies.MOVE:
-                    raise DriverError(f'Storage volume "{volume.name}" is being moved: try again after that')
-                self._starting.append(id)
-                stack.callback(self._starting.remove, id)
-                is_mapped = await trio.to_thread.run_sync(can_map, path)
-                if not is_mapped or _of_volume(volume):
-                    await stack.enter_async_context(self._node.locks.hold(f"owners:{id}", "use"))
+                async with self._node.locks.hold(f"owners:{id}", "use"):
+                    volume, path = self._find(id)
+                    is_mapped = volume.is_mapped and await trio.to_thread.run_sync(can_map, path)
                     await self._fit(container, id, () if is_mapped else idmap)
+                    self._starting.append((container, id))
+                    stack.callback(self._starting.remove, (container, id))
             yield
 
     def check_idle(self, id: str) -> None:
         """NodeError while a container runs with a volume, or is about to."""
-        names = ", ".join(sorted(name for _id, name, disks in self._users() if id in self._volumes(disks)))
-        if names or id in self._starting:
+        if names := ", ".join(sorted(self._using(id).values())):
             raise NodeError(
-                f"Cannot restore custom volume used by running instances: stop {names or 'them'}, or detach "
+                f"Cannot restore custom volume used by running instances: stop {names}, or detach "
                 f'"{self._find(id)[0].name}"'
             )
+
+    def _using(self, id: str) -> dict[str, str]:
+        """Id -> name of the containers that run with a volume, or are about to."""
+        view = self._node.store.view()
+        starting = {one: view.get(CONTAINERS, one) for one, volume in self._starting if volume == id}
+        running = {one: name for one, name, disks in self._users() if id in self._volumes(disks)}
+        return {one: record.name for one, record in starting.items() if record} | running
 
     def _volumes(self, disks: Iterable[Mapping[str, str]]) -> set[str]:
         """The volumes among some disks that are on this member."""
@@ -181,13 +183,17 @@ class VolumeOwners:
     def _find(self, id: str) -> tuple[Volume, Path]:
         """A volume and where it is. NotFound."""
         pool, volume = volume_rules.locate(self._node.store.view(), id)
-        return volume, self._pools.driver(pool).path(HostVolume(Kind.CUSTOM, volume.name))
+        return volume, self._pools.driver(pool).path(on_host(volume))
 
     async def _fit(self, container: str, id: str, wanted: IdMap) -> None:
         volume, path = self._find(id)
+        if volume_snapshots.is_being_restored(self._node.notes, id):
+            raise DriverError(f'Storage volume "{volume.name}" is being restored: try again after that')
+        if self._node.locks.holder(id) == volume_copies.MOVE:
+            raise DriverError(f'Storage volume "{volume.name}" is being moved: try again after that')
         if is_same(_of_volume(volume), wanted) and id not in self._shifts.begun():
             return
-        self._check_unused(container, id, volume.name)
+        self._check_unused(container, id, volume)
         # Who copies the files takes them as they are recorded, and may take long.
         if work := self._node.locks.holder(id):
             raise DriverError(f'Storage volume "{volume.name}" is busy ({work}): try again when that has ended')
@@ -195,13 +201,14 @@ class VolumeOwners:
             old = await self._shifts.current(id, path, _of_volume(volume))
             await self._shifts.shift(id, path, old, wanted)
 
-    def _check_unused(self, container: str, id: str, volume: str) -> None:
-        for other, name, disks in self._users():
-            if other != container and id in self._volumes(disks):
+    def _check_unused(self, container: str, id: str, volume: Volume) -> None:
+        for other, name in self._using(id).items():
+            if other != container:
+                way = "" if volume.is_mapped else f". To share it, set {SHIFTED}=true on it while both are stopped"
                 raise DriverError(
-                    f'Idmaps of container "{name}" and storage volume "{volume}" are not identical: on this file '
-                    f"system a volume serves containers of one id map at a time. Stop {name} first, or give both the "
-                    "same security.privileged, security.idmap.* and raw.idmap"
+                    f'Idmaps of container "{name}" and storage volume "{volume.name}" are not identical: it serves '
+                    f"containers of one id map at a time. Stop {name} first, or give both the same "
+                    f"security.privileged, security.idmap.* and raw.idmap{way}"
                 )
 
     async def finish(self) -> None:

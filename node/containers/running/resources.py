@@ -73,7 +73,7 @@ class Resources:
             if is_root(entry):
                 source = rootfs
             elif entry.get("pool"):
-                source = self._storage.volumes.path(entry["pool"], entry["source"].removeprefix("custom/"))
+                _volume, source = self._storage.volumes.of_disk(entry)
             if source.exists():
                 found.setdefault(mountinfo.disk_of(source), []).append(rates)
         return found
