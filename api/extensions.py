@@ -149,6 +149,7 @@ BEYOND = (
     Extension("custom_volume_refresh", "proven"),
     Extension("storage_pool_loop_resize", "proven"),
     Extension("storage_shifted", "proven"),
+    Extension("custom_block_volumes", "proven"),
 )
 EXTENSIONS = (*LEVEL, *BEYOND)
 ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]

@@ -29,9 +29,11 @@ _EXTENSION = "storage_api_volume_snapshots"
 @route("GET", _ALL, extension=_EXTENSION, target=True, answer=list[VolumeSnapshot])
 async def list_volume_snapshots(call: Call) -> Response:
     """The snapshots of a volume, the oldest first; URLs, or objects with recursion."""
-    found = {f"{call.arguments['name']}/{one.name}": one for one in _all(call, await call.view())}
+    view = await call.view()
+    found = {f"{call.arguments['name']}/{one.name}": one for one in _all(call, view)}
     if call.recursion:
-        return sync([_render(name, snapshot) for name, snapshot in found.items()])
+        content_type = find(call, view).content_type
+        return sync([_render(name, snapshot, content_type) for name, snapshot in found.items()])
     return sync([url(call.arguments["pool"], call.arguments["type"], name) for name in found])
 
 
@@ -50,10 +52,10 @@ async def create_volume_snapshot(call: Call) -> Response:
 @route("GET", _ONE, extension=_EXTENSION, target=True, answer=VolumeSnapshot)
 async def show_volume_snapshot(call: Call) -> Response:
     """One snapshot, with its ETag."""
-    name = call.arguments["snapshot"]
-    for snapshot in _all(call, await call.view()):
+    view, name = await call.view(), call.arguments["snapshot"]
+    for snapshot in _all(call, view):
         if snapshot.name == name:
-            return sync(_render(name, snapshot), etag=_etag(snapshot))
+            return sync(_render(name, snapshot, find(call, view).content_type), etag=_etag(snapshot))
     raise NotFound(f"Snapshot '{name}' of volume '{call.arguments['name']}' not found")
 
 
@@ -134,9 +136,9 @@ def _all(call: Call, view: View) -> list[Record]:
     ]
 
 
-def _render(name: str, snapshot: Record) -> VolumeSnapshot:
-    expires_at = moment(snapshot.expires_at or FIRST)
-    return VolumeSnapshot(snapshot.description, expires_at, name, snapshot.config, moment(snapshot.created_at))
+def _render(name: str, snapshot: Record, content_type: str) -> VolumeSnapshot:
+    created_at, expires_at = moment(snapshot.created_at), moment(snapshot.expires_at or FIRST)
+    return VolumeSnapshot(snapshot.description, expires_at, name, snapshot.config, created_at, content_type)
 
 
 def _seconds(expires_at: datetime) -> float:

@@ -50,11 +50,7 @@ async def create_volume(call: Call) -> Response:
     if member not in (None, call.node.member):
         return forward(call, member)
     volume_rules.check_new(call.arguments.get("type", body.type), body.name)
-    fresh = Record(
-        name=body.name, member=call.node.member, description=body.description, config=body.config, prefix=PREFIX
-    )
-    if body.content_type not in ("", "filesystem"):
-        raise Invalid(f'Volumes of content type "{body.content_type}" are for virtual machines: there are none here')
+    fresh = _wanted(body, call.node.member)
     if body.source.type not in ("", "copy", "migration"):
         raise Invalid(f"unknown source type {body.source.type}")
     if body.source.type != "migration" and not body.source.name:
@@ -67,6 +63,17 @@ async def create_volume(call: Call) -> Response:
     if body.source.mode not in ("pull", "push"):
         raise NotImplementedHere(f"Mode '{body.source.mode}' not implemented")
     return receive_volume(call, body.source, target)
+
+
+def _wanted(body: VolumesPost, member: int) -> Record:
+    return Record(
+        name=body.name,
+        member=member,
+        description=body.description,
+        config=body.config,
+        prefix=PREFIX,
+        content_type=volume_rules.check_content_type(body.content_type),
+    )
 
 
 def _copy(call: Call, asked: VolumeSource, target: Target) -> Operation:
@@ -259,8 +266,8 @@ def _all(view: View, pool_id: str, pool: Pool) -> list[Volume]:
 
 
 def _render(view: View, pool: str, volume: Record) -> Volume:
-    used_by = volume_rules.users(view, pool, volume)
-    return Volume(volume.config, volume.description, volume.name, volume.kind, used_by, name_of(view, volume.member))
+    used_by, location = volume_rules.users(view, pool, volume), name_of(view, volume.member)
+    return Volume(volume.config, volume.description, volume.name, volume.kind, used_by, location, volume.content_type)
 
 
 def _list(call: Call, found: list[Volume]) -> Response:

@@ -108,6 +108,7 @@ class Volume(msgspec.Struct):
     type: str
     used_by: list[str]
     location: str
+    content_type: str
 
 
 class VolumeUsage(msgspec.Struct):
@@ -144,4 +145,4 @@ class VolumeSnapshot(msgspec.Struct):
     name: str
     config: dict[str, str]
     created_at: datetime
-    content_type: str = "filesystem"
+    content_type: str

@@ -121,8 +121,9 @@ _POOL_DRIVERS = {
     "zfs.": ("zfs",),
     "ceph.": ("ceph",),
 }
-_BLOCK = ("lvm", "ceph")
-_VOLUME_DRIVERS = {"size": ("btrfs", "ceph", "lvm", "zfs"), "block.": _BLOCK, "zfs.": ("zfs",)}
+BLOCK = "block"
+"""Stands for the driver where the keys of a block volume are judged: they are the same in all pools."""
+_VOLUME_DRIVERS = {"size": ("btrfs", "ceph", "lvm", "zfs", BLOCK), "block.": ("lvm", "ceph"), "zfs.": ("zfs",)}
 
 _POOL_CHANGES = {
     "dir": ("rsync.bwlimit",),
@@ -135,6 +136,7 @@ _POOL_CHANGES = {
 _VOLUME_CHANGES = {
     "dir": (),
     "btrfs": ("size",),
+    BLOCK: ("size",),
     "zfs": ("size", "zfs.remove_snapshots", "zfs.use_refquota"),
     "lvm": ("block.mount_options", "size"),
     "ceph": ("block.mount_options", "size"),

@@ -18,6 +18,7 @@ from lxdnode.node.networks import rules as network_rules
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import PROFILES, Profile
+from lxdnode.node.storage import volume_rules
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.documents import View
 
@@ -46,6 +47,8 @@ def validated(view: View, config: Config, devices: Devices, profiles: list[Any],
     for device in plugged.values():
         if device["type"] == "disk" and device.get("pool"):
             _check_pool(view, device["pool"])
+            if device.get("source"):
+                volume_rules.check_disk(view, device)
     return expanded, plugged
 
 

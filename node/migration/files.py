@@ -4,7 +4,8 @@ Owns the progress that clients see, and how long the other side may be silent; r
 
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
 from functools import partial
 from typing import TypeVar
 
@@ -61,6 +62,13 @@ class Files:
         except trio.BrokenResourceError:
             raise NodeError(BROKEN_OFF) from None
         self._counted(len(data))
+
+    async def send_all(self, stream: AsyncGenerator[bytes, None]) -> None:
+        """Sends a stream, and ends this direction."""
+        async with aclosing(stream):
+            async for data in stream:
+                await self.send(data)
+        await self.finish()
 
     async def finish(self) -> None:
         try:

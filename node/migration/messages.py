@@ -18,6 +18,8 @@ RSYNC = 0
 """The one way of sending files that every server understands (MigrationFSType)."""
 BTRFS = 1
 """Volumes are streams of `btrfs send`: both sides have such pools."""
+BLOCK = 4
+"""Volumes are disks, of which all bytes are sent as they are (BLOCK_AND_RSYNC)."""
 LISTED = frozenset({"migration_header", "header_subvolumes"})
 """What a source may do with those streams: say first which they are, and send the subvolumes in a volume as others."""
 EXACT = frozenset({"links", "acls", "checksum"})

@@ -5,7 +5,7 @@ Owns the order and what each side hears when the other gives up; refuses to know
 
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -14,10 +14,11 @@ from typing import Protocol
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import rsync, tree
+from lxdnode.drivers.storage import block, rsync, tree
 from lxdnode.node.errors import NodeError
 from lxdnode.node.migration.files import BROKEN_OFF, Files
 from lxdnode.node.migration.messages import (
+    BLOCK,
     BTRFS,
     LARGEST,
     LISTED,
@@ -53,7 +54,6 @@ _END_LIMIT = 30.0
 """Seconds in which the processes of a container that has left end at the source."""
 _GIVEN_UP = "The other server gave the migration up"
 _NOT_ASKED = "The other server sends the processes of a container, for which nobody has asked"
-_NO_SOCKET = "Got no CRIU socket type for live migration"
 Departing = Callable[[], AbstractAsyncContextManager[Path]]
 """Lets a container stand still for a block, and gives the directory with the state of its processes. They end after it,
 and go on when it fails."""
@@ -113,16 +113,16 @@ async def send(
     if header.criu is not None:
         last = items[-1]
         items = [*items[:-1], replace(last, still=partial(_written, last.path)), last]
-    offer = replace(header, fs=BTRFS, streams=LISTED) if native else replace(header, fs=RSYNC)
+    offer = replace(header, fs=BTRFS, streams=LISTED) if native else header
     await control.send(encode_header(replace(offer, features=features)))
     answer = await _answer(control)
     if answer.refresh:
         wanted = {one.name for one in answer.snapshots}
         older = (item for item, one in zip(items, header.snapshots, strict=False) if one.name in wanted)
         items, native = [*older, *items[len(header.snapshots) :]], None
-    if departing and answer.criu != LIVE:
-        await _decide(control, Verdict(False, _NO_SOCKET))
-        raise NodeError(_NO_SOCKET)
+    if words := _disagreement(header, answer, is_live=departing is not None):
+        await _decide(control, Verdict(False, words))
+        raise NodeError(words)
     sender, has_arrived = _Sender(sockets, answer, report, native.limit if native else ""), trio.Event()
     with ungrouped():
         async with trio.open_nursery() as nursery:
@@ -138,6 +138,15 @@ async def send(
                 nursery.cancel_scope.cancel()
     if not verdict.success:
         raise NodeError(verdict.message or _GIVEN_UP)
+
+
+def _disagreement(offer: Header, answer: Header, *, is_live: bool) -> str:
+    """Why nothing can be sent to who has answered so; "" when it can."""
+    if is_live and answer.criu != LIVE:
+        return "Got no CRIU socket type for live migration"
+    if (offer.fs == BLOCK) != (answer.fs == BLOCK):
+        return "One server has a block volume and the other one files: ask for the content type of the source"
+    return ""
 
 
 @asynccontextmanager
@@ -165,6 +174,7 @@ class _Sender:
         self._limit = limit
         self._features = answer.features & rsync.FEATURES
         self._listed = answer.streams
+        self._is_block = answer.fs == BLOCK
         self._report = report
 
     async def send_all(self, items: Sequence[Item]) -> None:
@@ -182,11 +192,7 @@ class _Sender:
                 await files.finish()
             for one, stream in streams:
                 name = f"{native.name}/{one.snapshot}".rstrip("/")
-                files = Files(await self._sockets.get(FILES), name, self._report)
-                async with aclosing(stream):
-                    async for block in stream:
-                        await files.send(block)
-                await files.finish()
+                await Files(await self._sockets.get(FILES), name, self._report).send_all(stream)
 
     def _fits(self, subvolumes: list[Subvolume]) -> bool:
         return self._listed >= LISTED and len(encode_subvolumes(subvolumes)) <= LARGEST
@@ -207,7 +213,10 @@ class _Sender:
     async def _send(self, item: Item, socket: str = FILES, silence: float = math.inf) -> None:
         async with item.still():
             files = Files(await self._sockets.get(socket), item.name, self._report, silence)
-            await rsync.send(item.path, files, features=self._features, limit=self._limit)
+            if self._is_block:
+                await files.send_all(block.read(item.path))
+            else:
+                await rsync.send(item.path, files, features=self._features, limit=self._limit)
 
     @asynccontextmanager
     async def _telling(self) -> AsyncIterator[None]:
@@ -250,15 +259,18 @@ class Sink:
         self.header = await trio.to_thread.run_sync(decode_header, await _binary(self._control))
         return self.header
 
-    async def answer(self, *, native: bool = False, only: Collection[str] | None = None) -> None:
+    async def answer(
+        self, *, native: bool = False, is_block: bool = False, only: Collection[str] | None = None
+    ) -> None:
         """Tells the source how to send. `only`: the snapshots that a refresh lacks. `native`: streams of btrfs may
         come. A container that comes with its processes comes as files: what it changed until they stand still
-        follows."""
+        follows. `is_block`: disks are to come, each by `take`."""
         self._features, criu = self.header.features & rsync.FEATURES, self.header.criu
         taken = criu if criu is None or (criu == LIVE and self._live) else STATELESS
         self.has_streams = native and self.header.fs == BTRFS and criu != LIVE
         self._listed = self.header.streams & LISTED if self.has_streams else frozenset()
-        answer = Header(BTRFS if self.has_streams else RSYNC, taken, features=self._features, streams=self._listed)
+        way = BLOCK if is_block else BTRFS if self.has_streams else RSYNC
+        answer = Header(way, taken, features=self._features, streams=self._listed)
         if only is not None:
             lacking = tuple(one for one in self.header.snapshots if one.name in only)
             answer = replace(answer, refresh=True, snapshots=lacking)

@@ -13,6 +13,8 @@ from lxdnode.node.store.documents import Record, Table
 
 VolumeKind = Literal["custom", "image", "container"]
 """What clients call a volume."""
+ContentType = Literal["filesystem", "block"]
+"""Whether a volume has files, or is a disk (`drivers/storage/block.py`)."""
 VolumePhase = Literal["pending", "created", "deleting"]
 PREFIX = "default_"
 """Stands before the name of a new custom volume on the host. LXD has its project there, and scripts know that."""
@@ -38,6 +40,16 @@ class Volume(Record, frozen=True):
     phase: VolumePhase = "created"
     incarnation: int = 0
     prefix: str = ""
+    content_type: ContentType = "filesystem"
+
+    @property
+    def is_block(self) -> bool:
+        """Whether it is a disk."""
+        return self.content_type == "block"
+
+    def keys_of(self, driver: str) -> str:
+        """Whose keys it takes in a pool of a driver, as `drivers/storage/keys.py` wants to be told."""
+        return keys.BLOCK if self.is_block else driver
 
     @property
     def is_mapped(self) -> bool:

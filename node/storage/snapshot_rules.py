@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from lxdnode.drivers.storage.block import size_of
 from lxdnode.drivers.storage.keys import MAPS
 from lxdnode.node.errors import AlreadyExists, Invalid, NotFound
 from lxdnode.node.storage import volume_rules
@@ -82,9 +83,12 @@ def rename(draft: Draft, volume: str, name: str, new: str) -> None:
 
 
 def note_restored(draft: Draft, volume: str, snapshot: VolumeSnapshot) -> None:
-    """Writes that the files of a volume have the owners of a snapshot's. Its other keys stay, as with LXD."""
+    """Writes that the files of a volume have the owners of a snapshot's. Its other keys stay, as with LXD, but for the
+    size of a disk that a refresh has made larger."""
     pool, record = volume_rules.locate(draft, volume)
     config = with_maps(record.config, snapshot.config)
+    if record.is_block and size_of(snapshot.config) > size_of(config):
+        config["size"] = str(size_of(snapshot.config))
     draft.put(VOLUMES, volume, msgspec.structs.replace(record, config=config), str(draft.find(KIND, pool)))
 
 

@@ -122,11 +122,15 @@ class VolumeCopies:
 
     def _configured(self, target: Target, source: Source) -> Target:
         """`lxc` asks for all keys that the source has. Of these, what the new pool does not take is left out."""
-        config, driver = source.volume(self._node.store.view()).config, self._pools.driver(target.pool).name
+        view = self._node.store.view()
+        origin = msgspec.structs.replace(volume_rules.locate(view, source.id)[1], config=source.volume(view).config)
+        config, driver = origin.config, origin.keys_of(self._pools.driver(target.pool).name)
         known, asked = keys.known_volume_keys(driver, config), target.volume.config
         wanted = {key: value for key, value in asked.items() if key in known or config.get(key) != value}
         whole = filled(snapshot_rules.with_maps(keys.fitting_volume_keys(driver, config) | wanted, config))
-        return replace(target, volume=msgspec.structs.replace(target.volume, config=whole))
+        volume_rules.check_not_shrunk(origin, whole)
+        volume = msgspec.structs.replace(target.volume, config=whole, content_type=origin.content_type)
+        return replace(target, volume=volume)
 
     def _content(self, source: Source) -> Content:
         view = self._node.store.view()
@@ -163,6 +167,8 @@ class VolumeCopies:
         target.refresh(id)
         view, stage = self._node.store.view(), str(uuid.uuid4())
         volume = volume_rules.locate(view, id)[1]
+        if volume.content_type != (kind := target.volume.content_type):
+            raise Invalid(f"The source has the content type {kind}, and '{volume.name}' has not: copy to a new name")
         there = {mark(snapshot): one for one, snapshot in snapshot_rules.all_of(view, id).items()}
         gained = self._fitting(target, (snapshot for snapshot in content.snapshots if mark(snapshot) not in there))
         lost = [] if target.alone else [there[one] for one in there.keys() - map(mark, content.snapshots)]
@@ -177,7 +183,7 @@ class VolumeCopies:
 
     def _fitting(self, target: Target, snapshots: Iterable[VolumeSnapshot]) -> dict[str, VolumeSnapshot]:
         """Snapshots with the keys that their new pool takes, by new ids."""
-        driver = self._pools.driver(target.pool).name
+        driver = target.volume.keys_of(self._pools.driver(target.pool).name)
         kept = (msgspec.structs.replace(one, config=keys.known_volume_keys(driver, one.config)) for one in snapshots)
         return {str(uuid.uuid4()): snapshot for snapshot in kept}
 

@@ -14,16 +14,16 @@ import structlog
 
 from lxdnode.drivers.config import InvalidKey, parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import keys, tree
+from lxdnode.drivers.storage import block, keys, tree
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.errors import NodeError
-from lxdnode.node.migration.messages import EXACT, Header, Snapshot
+from lxdnode.node.migration.messages import BLOCK, EXACT, RSYNC, Header, Snapshot
 from lxdnode.node.migration.session import Item, Named, Report, Sink, break_off, connected, send
 from lxdnode.node.node import Node
 from lxdnode.node.storage import snapshot_rules
-from lxdnode.node.storage.records import POOLS, VolumeSnapshot, on_host, snapshot_on_host
+from lxdnode.node.storage.records import POOLS, Volume, VolumeSnapshot, on_host, snapshot_on_host
 from lxdnode.node.storage.volume_copies import Content, Source, Target, VolumeCopies
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 
@@ -53,7 +53,8 @@ class VolumeMigrations:
             sent = {f"{volume.name}/{snapshot.name}": snapshot_on_host(id) for id, snapshot in snapshots.items()}
             sent[volume.name] = source.volume(view)
             items = [Item(name, await stack.enter_async_context(driver.mounted(one))) for name, one in sent.items()]
-            header = Header(snapshots=tuple(map(_message, snapshots.values())), features=EXACT)
+            way = BLOCK if volume.is_block else RSYNC
+            header = Header(way, snapshots=tuple(map(_message, snapshots.values())), features=EXACT)
             await send(sockets, header, items, report)
 
     async def receive(self, target: Target, sockets: Named, report: Report, interruptible: Interruptible) -> None:
@@ -68,19 +69,19 @@ class VolumeMigrations:
 
     async def _receive(self, target: Target, sink: Sink, interruptible: Interruptible) -> None:
         header = await sink.hear()
-        driver = self._node.store.view().named(POOLS, target.pool)[1].driver
+        driver = target.volume.keys_of(self._node.store.view().named(POOLS, target.pool)[1].driver)
         target, snapshots = _known(target, driver), _records(header.snapshots, driver)
         old = self._copies.refreshed(target)
-        if (old or snapshots) and "delete" not in header.features:
+        if (old or snapshots) and "delete" not in header.features and not target.volume.is_block:
             raise NodeError(
                 "The other server cannot say which files were deleted: copy the volume alone, to a new name"
             )
         if old is None:
-            fill = partial(_fill, sink, interruptible, target.volume.name, None)
+            fill = partial(_fill, sink, interruptible, target.volume, None)
             await self._copies.make(target, Content(snapshots, fill))
             return
         async with self._snapshots.held(old, "refresh") as (_driver, volume):
-            fill = partial(_fill, sink, interruptible, volume.name, on_host(volume))
+            fill = partial(_fill, sink, interruptible, target.volume, on_host(volume))
             has_dates = all(one.created_at for one in header.snapshots)  # LXD 5.0 tells none.
             await self._copies.refresh(old, target, Content(snapshots, fill, has_dates))
 
@@ -88,31 +89,36 @@ class VolumeMigrations:
 async def _fill(
     sink: Sink,
     interruptible: Interruptible,
-    name: str,
+    asked: Volume,
     old: HostVolume | None,
     driver: Driver,
     snapshots: Mapping[str, HostVolume],
     volume: HostVolume,
 ) -> None:
-    """See `Content`. `old`: the volume that is refreshed, whose files need not come again."""
+    """See `Content`. `asked`: the volume as the request has it. `old`: the one that is refreshed, whose files need
+    not come again."""
 
     async def take(label: str) -> None:
         async with driver.mounted(volume) as path:
             await tree.prepare_refill(path)
             with interruptible():
-                await sink.fill(path, label)
+                if asked.is_block:
+                    await sink.take(label, partial(block.write, path, most=block.size_of(asked.config)))
+                else:
+                    await sink.fill(path, label)
             await tree.sync(path)
 
-    await sink.answer(only=snapshots if old else None)  # First: the source does not wait for a large copy.
+    # First: the source does not wait for a large copy.
+    await sink.answer(is_block=asked.is_block, only=snapshots if old else None)
     async with Undo() as undo:
         await (driver.copy_volume(old, volume) if old else driver.create_volume(volume))
         undo.add(f"delete {volume}", driver.delete_volume, volume)
-        if driver.capabilities.subvolumes:
+        if driver.capabilities.subvolumes and not asked.is_block:
             await driver.set_quota(volume, _ROOM * parse_size(volume.config.get("size", "")))
         for own, snapshot in snapshots.items():
-            await take(f"{name}/{own}")
+            await take(f"{asked.name}/{own}")
             await driver.copy_volume(volume, snapshot)
-        await take(name)
+        await take(asked.name)
 
 
 def _known(target: Target, driver: str) -> Target:

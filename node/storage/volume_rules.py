@@ -9,7 +9,7 @@ from urllib.parse import quote
 import msgspec
 
 from lxdnode.drivers.config import InvalidKey, filled
-from lxdnode.drivers.storage import keys, registry
+from lxdnode.drivers.storage import block, keys, registry
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.node.containers.records import CONTAINERS, SNAPSHOTS, STOPPED, Container, expand
 from lxdnode.node.containers.records import KIND as CONTAINER
@@ -22,6 +22,7 @@ from lxdnode.node.storage.records import (
     PREFIX,
     VOLUME_SNAPSHOTS,
     VOLUMES,
+    ContentType,
     Pool,
     Volume,
     VolumeKind,
@@ -38,6 +39,15 @@ def check_type(kind: str) -> VolumeKind:
         found: VolumeKind = msgspec.convert(kind, VolumeKind)
     except msgspec.ValidationError:
         raise Invalid("invalid storage volume type name") from None
+    return found
+
+
+def check_content_type(kind: str) -> ContentType:
+    """That in a request, which may be empty. Invalid."""
+    try:
+        found: ContentType = msgspec.convert(kind or "filesystem", ContentType)
+    except msgspec.ValidationError:
+        raise Invalid(f'Invalid volume content type name "{kind}": give filesystem or block') from None
     return found
 
 
@@ -115,8 +125,10 @@ def reserve(draft: Draft, pool_id: str, pool: Pool, fresh: Volume) -> str:
     """Takes the name for a volume that is made next; returns its id. NodeError with LXD's words."""
     if pool.phase not in ("creating", "created"):
         raise NodeError(f'storage pool "{pool.name}" is not ready: its state is {pool.phase}')
+    if fresh.is_block and pool.driver not in block.DRIVERS:
+        raise Invalid(f'Block volumes need a pool on {" or ".join(block.DRIVERS)}: "{pool.name}" is on {pool.driver}')
     try:
-        keys.check_volume(pool.driver, fresh.config)
+        keys.check_volume(fresh.keys_of(pool.driver), fresh.config)
     except InvalidKey as error:
         raise NodeError(str(error)) from None
     id = str(uuid.uuid4())
@@ -152,7 +164,7 @@ def replace(draft: Draft, pool: tuple[str, Pool], id: str, description: str, con
     pool_id, record = pool
     volume = get(draft, pool_id, id)
     new = {key: volume.config[key] for key in keys.MAPS if key in volume.config} | filled(config)
-    _check_change(record.driver, volume, new)
+    _check_change(volume.keys_of(record.driver), volume, new)
     changed = msgspec.structs.replace(volume, description=description, config=new)
     if changed.is_mapped != volume.is_mapped and (names := ", ".join(_running(draft, record.name, volume))):
         raise NodeError(f"Cannot modify shifting with running instances using the volume: stop {names}")
@@ -188,6 +200,27 @@ def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
         raise Invalid(str(error)) from None
     if fixed := keys.fixed_volume_keys(driver, changed):
         raise NodeError(f'The [{" ".join(fixed)}] properties cannot be changed for "{driver}" storage volumes')
+    check_not_shrunk(volume, new)
+
+
+def check_not_shrunk(volume: Volume, new: Mapping[str, str]) -> None:
+    """Invalid when some keys would make the disk of a block volume smaller."""
+    if volume.is_block and block.size_of(new) < (size := block.size_of(volume.config)):
+        raise Invalid(f'Block volumes cannot be shrunk: "{volume.name}" has {size} bytes')
+
+
+def check_mountable(volume: Volume) -> None:
+    """Invalid for a volume that no container can have as a disk."""
+    if volume.is_block:
+        raise Invalid(f'Custom block volumes cannot be used on containers: "{volume.name}" has no file system')
+
+
+def check_disk(view: View, disk: Mapping[str, str]) -> None:
+    """Invalid when a device names a volume that it can have on no member. One that is not there may still come."""
+    pool_id = view.find(KIND, disk["pool"]) or ""
+    found = [get(view, pool_id, id) for id in holders(view, pool_id, disk["source"].removeprefix("custom/")).values()]
+    if found and all(volume.is_block for volume in found):
+        check_mountable(found[0])
 
 
 def note_map(draft: Draft, id: str, disk: str) -> None:

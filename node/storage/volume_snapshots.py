@@ -14,7 +14,6 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import keys
 from lxdnode.drivers.storage.base import Driver
@@ -25,6 +24,7 @@ from lxdnode.node.node import Node
 from lxdnode.node.storage import snapshot_rules, volume_rules
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, Volume, VolumeSnapshot, on_host, snapshot_on_host
+from lxdnode.node.storage.sizes import apply_size
 from lxdnode.node.store.documents import Draft
 from lxdnode.raft.log import Log
 
@@ -159,8 +159,7 @@ class VolumeSnapshots:
             snapshot_rules.change(draft, id, left, phase="deleting")
 
         await self._write(author, f"restore volume {volume.name}", write)
-        if driver.capabilities.quotas:
-            await driver.set_quota(on_host(volume), parse_size(volume.config.get("size", "")))
+        await apply_size(driver, volume)
 
     async def tidy(self, id: str) -> None:
         """Removes what is half made or half gone of the snapshots of a volume, by who holds it."""

@@ -9,7 +9,6 @@ from typing import TypeVar
 
 import msgspec
 
-from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.storage.base import Driver, ImageContent, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.undo import Undo
@@ -20,6 +19,7 @@ from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.storage import volume_rules
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import POOLS, VOLUMES, Volume, names_of, on_host
+from lxdnode.node.storage.sizes import apply_size
 from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 from lxdnode.node.store.documents import Draft
 
@@ -37,11 +37,6 @@ class _Rename(msgspec.Struct):
 class _Change(msgspec.Struct):
     """The note that a volume (its id) gets another configuration: on the host, its size and keys are those of the
     document or the new ones."""
-
-
-async def _limit(driver: Driver, volume: Volume, old: str, new: str) -> None:
-    if old != new:
-        await driver.set_quota(on_host(volume), parse_size(new))
 
 
 class Volumes:
@@ -98,8 +93,7 @@ class Volumes:
             undo.add(f"forget volume {volume.name}", self._forget, pool_id, id, author)
             await make(driver, id)
             undo.add(f"delete volume {volume.name}", driver.delete_volume, on_host(fresh))
-            if driver.capabilities.quotas:  # A copy has the limit of its source.
-                await driver.set_quota(on_host(fresh), parse_size(fresh.config.get("size", "")))
+            await apply_size(driver, fresh)  # A copy has the limit of its source.
             await self._write(author, request, confirm, undo)
 
     async def change(
@@ -115,14 +109,14 @@ class Volumes:
         async with self._node.locks.hold(id, "change"), Undo() as undo:
             volume = volume_rules.get(self._node.store.view(), pool_id, id)
             self._dry_run(replace)
-            _description, config = content(volume)
-            old, new = volume.config.get("size", ""), config.get("size", "")
+            changed = msgspec.structs.replace(volume, config=dict(content(volume)[1]))
             self._node.notes.put(_CHANGES, id, _Change())
             undo.add("remove the intent", self._node.notes.delete, _CHANGES, id)
-            undo.add(f"limit volume {volume.name} as before", _limit, driver, volume, new, old)
-            await _limit(driver, volume, old, new)
+            if changed.config.get("size", "") != volume.config.get("size", ""):
+                undo.add(f"limit volume {volume.name} as before", apply_size, driver, volume)
+                await apply_size(driver, changed)
             undo.add(f"configure volume {volume.name} as before", driver.configure_volume, on_host(volume))
-            await driver.configure_volume(on_host(msgspec.structs.replace(volume, config=dict(config))))
+            await driver.configure_volume(on_host(changed))
             await self._write(author, f"change volume {volume.name}", replace, undo)
         self._node.notes.delete(_CHANGES, id)
 
@@ -188,7 +182,7 @@ class Volumes:
         return found.incarnation if found else 0
 
     def of_disk(self, disk: Mapping[str, str]) -> tuple[Volume, Path]:
-        """The custom volume of this member that a device names, and where it is. NotFound."""
+        """The custom volume of this member that a device names, and where it is. NotFound; Invalid for a block one."""
         view, pool, name = self._node.store.view(), disk["pool"], disk["source"].removeprefix("custom/")
         pool_id, _record = view.named(POOLS, pool)
         holders = volume_rules.holders(view, pool_id, name)
@@ -197,6 +191,7 @@ class Volumes:
             words = f"is on {found}: move the container there" if found else "is not there"
             raise NotFound(f'Storage volume "{name}" of type "custom" {words}')
         volume = volume_rules.get(view, pool_id, holders[self._node.member])
+        volume_rules.check_mountable(volume)
         return volume, self._pools.driver(pool).path(on_host(volume))
 
     # What a daemon that died has left.
@@ -219,8 +214,7 @@ class Volumes:
     async def _configure_as_documented(self, id: str) -> None:
         pool, volume = volume_rules.locate(self._node.store.view(), id)
         driver = self._pools.driver(pool)
-        if driver.capabilities.quotas:
-            await driver.set_quota(on_host(volume), parse_size(volume.config.get("size", "")))
+        await apply_size(driver, volume)
         await driver.configure_volume(on_host(volume))
 
     async def _name_as_documented(self, id: str, names: tuple[str, str]) -> None:

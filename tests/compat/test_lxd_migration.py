@@ -1,5 +1,6 @@
 """Containers, volumes and images between LXD 5.0.2 and lxd-node by the real client."""
 
+import os
 from functools import partial
 from pathlib import Path
 
@@ -87,6 +88,24 @@ def test_a_volume_that_a_container_has_used_on_lxd_belongs_to_one_here(peers: di
     ours.lxc("delete", "--force", name)
     assert ours.get("/1.0/storage-pools/default/volumes/custom/used")["config"]["user.note"] == "x"
     ours.lxc("storage", "volume", "delete", "default", "used")
+
+
+@pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
+def test_a_block_volume_comes_with_its_snapshot(peers: dict[str, Daemon], source: str, target: str) -> None:
+    here, there = (partial(peers[server].lxc, "storage", "volume") for server in (source, target))
+    old, new = (peers[one].mounted / "storage-pools/default/custom/default_disk/root.img" for one in (source, target))
+    before, after = os.urandom(1 << 20), os.urandom(1 << 20)
+    peers[source].lxc("remote", "add", target, f"unix://{peers[target].socket}", check=False)
+    here("create", "default", "disk", "--type=block", "size=1MiB")
+    old.write_bytes(before)
+    here("snapshot", "default", "disk", "before")
+    old.write_bytes(after)
+    here("copy", "default/disk", f"{target}:default/disk", "--mode", "relay")
+    assert new.read_bytes() == after
+    there("restore", "default", "disk", "before")
+    assert new.read_bytes() == before
+    for volume in (here, there):
+        volume("delete", "default", "disk")
 
 
 @pytest.mark.extension("storage_api_remote_volume_snapshots")

@@ -41,6 +41,7 @@ ELSEWHERE = {
     "drivers/images/unpack.py: trio.open_file": _TARBALL,
     "drivers/storage/archive.py: file.write_bytes": _OWN,
     "drivers/storage/archive.py: os.open": _TARBALL,
+    "drivers/storage/block.py: os.open": _OWN,
     "drivers/storage/btrfs/disk.py: run": "the file system of a pool",
     "drivers/storage/btrfs/driver.py: run": "mount and umount of a pool, and what holds its volumes",
     "drivers/storage/btrfs/quotas.py: file.read_text": "the kernel's figures",
