@@ -32,6 +32,7 @@ from lxdnode.drivers.storage import tree
 Target = Literal["stop", "reboot"]
 _KILL_LIMIT, _KILL_PATIENCE = 30.0, 2.0
 _FREEZE_LIMIT = 10.0
+_RULE_LIMIT = 10
 _PACE = 1.0
 """Seconds between two starts of a container that reboots: its limits do not count what a start takes of the host."""
 _MAPPED = "idmap=container"
@@ -207,8 +208,13 @@ class Runtime:
 
     async def set_group(self, name: str, file: str, value: str) -> None:
         """Changes what only liblxc can on both versions: the rules of the control group for devices (`devices.allow`).
-        DriverError."""
-        await self.spawner.ask("group", path=str(self.directory), name=name, file=file, value=value)
+        DriverError, also when the monitor does not answer: who waits for it keeps others from ending the container."""
+        with trio.move_on_after(_RULE_LIMIT):
+            await self.spawner.ask(
+                "group", path=str(self.directory), name=name, file=file, value=value, seconds=_RULE_LIMIT + 1
+            )
+            return
+        raise DriverError(f"The devices of {name} cannot be changed: liblxc has not answered in {_RULE_LIMIT} seconds")
 
     def _prepare(self, configuration: Configuration, file: Path) -> None:
         remove(self.layout, group_names(configuration.group))

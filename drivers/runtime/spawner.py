@@ -324,10 +324,24 @@ def _console(request: Request, descriptors: Sequence[int], answer: Answer) -> No
     poll = select.poll()
     poll.register(request["channel"], 0)  # Nothing but a hang-up: of the request's end we know already.
     poll.poll()
+    _let_go(master)
+
+
+def _let_go(master: int) -> None:
+    """Leaves a console, and reads it until the monitor has closed its end. A monitor that waits to write there does not
+    see that we have left, and would serve nobody any more."""
+    _close_all_but(master)  # The monitor knows us by a socket, which the binding does not tell.
+    os.set_blocking(master, True)
+    try:
+        while os.read(master, 65536):
+            continue
+    finally:
+        os._exit(0)
 
 
 def _group(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
     """Writes a file of a running container's control group, or what stands for it in version 2."""
+    signal.alarm(request["seconds"])  # Nobody waits any more then, and the rule may be unwanted.
     if not _container(request).set_cgroup_item(request["file"], request["value"]):
         answer("error", f"liblxc did not set {request['file']} to {request['value']}")
     else:

@@ -1,0 +1,61 @@
+"""Root inside a container against liblxc's monitor, which copies between its console and a client."""
+
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from lxdnode.drivers.runtime.process import parent
+from tests.cluster.conftest import host_of
+from tests.cluster.test_containers_console import Client
+from tests.escape.conftest import Guest
+from tests.harness.daemons import within
+
+
+@pytest.fixture
+def monitor(guest: Guest) -> int:
+    """That of the guest, which runs with a device."""
+    guest.plug(node={"type": "unix-char", "path": "/dev/node", "major": "10", "minor": "237"})
+    guest.power("start")
+    found = parent(guest.server.get(f"{guest.url}/state")["pid"])
+    assert found is not None
+    return found
+
+
+def lxc(guest: Guest, *words: str) -> subprocess.CompletedProcess[bytes]:
+    """The client, which must end."""
+    argv, environment = [*host_of(guest.server).enter, "lxc", *words], guest.server.environment
+    return subprocess.run(argv, env=environment, input=b"", capture_output=True, timeout=30, check=False)
+
+
+def flood(guest: Guest, monitor: int) -> Client:
+    """A client at the console, to which more is written than it reads: the monitor waits."""
+    guest.run("yes >/dev/console 2>&1 &")
+    client = Client(guest.server, guest.name)
+    client.read_until(b"y\r")
+
+    def waits() -> bool:
+        written = Path(f"/proc/{monitor}/io").read_text()
+        guest.server.get("/1.0/containers?recursion=2")
+        return Path(f"/proc/{monitor}/io").read_text() == written and is_writing(monitor)
+
+    within(30, "the monitor waits", lambda: all(waits() for _ in range(20)))
+    return client
+
+
+def is_writing(pid: int) -> bool:
+    return Path(f"/proc/{pid}/wchan").read_text() == "wait_woken"
+
+
+def test_a_full_console_holds_up_nothing_once_its_client_has_gone(guest: Guest, monitor: int) -> None:
+    """The monitor waited for ever to write to that client: no command started, and the container could not end."""
+    flood(guest, monitor).close()
+    assert lxc(guest, "exec", guest.name, "echo", "alive").stdout == b"alive\n"
+
+
+def test_a_full_console_keeps_nobody_from_stopping_its_container(guest: Guest, monitor: int) -> None:
+    """A change of its devices waited for the monitor, and `lxc stop --force` was refused meanwhile."""
+    with closing(flood(guest, monitor)):
+        lxc(guest, "config", "device", "remove", guest.name, "node")
+        guest.power("stop")
