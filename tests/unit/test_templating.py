@@ -121,6 +121,7 @@ def test_what_is_wrong_is_refused(text: str, words: str) -> None:
         "{#" * 500000,
         '{{ "' * 250000,
         "{{ a" + "+a" * 480000 + " }}",  # To take it apart took half a minute.
+        pytest.param("{% if 0 %}{% firstof " + "''" * 500000 + " %}{% endif %}", id="texts"),  # That took 380 MB.
     ],
 )
 def test_no_text_reaches_python_or_takes_more_than_its_share(text: str) -> None:

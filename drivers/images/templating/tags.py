@@ -21,8 +21,8 @@ _PIECES = {
 """The kind of each piece but text, and its form, which matches in one way alone and so in linear time."""
 _TEXTS = re.compile(_QUOTED)
 _MOST = 1 << 16
-"""Characters in all tags, without the texts in these: each word takes a thousand times as long as to read it, and
-hundreds of bytes."""
+"""Characters in all tags, without what stands between quotes: each word takes a thousand times as long as to read it,
+and hundreds of bytes."""
 _REFUSED = ("include", "extends", "import", "ssi", "block", "exec")
 _LITERALS = {
     "openblock": "{%",
@@ -49,7 +49,7 @@ class _Source:
                 raise TemplateError(f"{text[opening.start() :][:20]!r} is not closed")
             self._pieces += [("text", text[place : opening.start()]), (kind, match[1])]
             place = match.end()
-            size += len(_TEXTS.sub("", match[0])) if kind else 0
+            size += len(_TEXTS.sub("''", match[0])) if kind else 0
         if size > _MOST:
             raise TemplateError(f"its tags have more than {_MOST} characters")
         self._pieces.append(("text", text[place:]))
