@@ -11,6 +11,7 @@ import msgspec
 import structlog
 import trio
 
+from lxdnode.drivers.undo import Undo
 from lxdnode.node.cluster.accept import Accepted, reach
 from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.sessions import Session, Sessions
@@ -76,19 +77,18 @@ class Join:
     async def run(self) -> None:
         """Joins, or leaves everything as it was and raises what went wrong."""
         node = self._node
+        self._nouns.check_empty(node.store.view(), node.member)
         accepted = self._accepted = await self._ask()
         pair = KeyPair(accepted.certificate, accepted.private_key)
-        before = node.store.log, node.store.member, node.shown
-        try:
+        async with Undo() as undo:
+            undo.add("be the server of before", self._take_back, node.log, node.member, node.shown)
+            undo.add("remove the pools and networks of the join", self._remove_parts, node.log)
+            undo.add("tell the cluster", self._drop)
             self._endpoints.show(pair)
             self._session = await self._sessions.learn(accepted.cluster, accepted.epoch, accepted.number, self._dial)
             await self._catch_up(self._session.log)
-            await self._become_member(pair)
-        except BaseException:
-            with trio.CancelScope(shield=True):
-                if not await self._drop():
-                    await self._take_back(*before)
-                    raise
+            self._nouns.check_empty(node.store.view(), node.member)  # Something may have been made meanwhile.
+            await self._become_member(pair, undo)
         self._sessions.forget()
 
     def number_of(self, fingerprint: str) -> int:
@@ -152,8 +152,9 @@ class Join:
                 f"the cluster's log did not arrive within {CATCH_UP:g} s: can its leader reach {self._address}?"
             )
 
-    async def _become_member(self, pair: KeyPair) -> None:
-        """Makes the received log the store, makes this member's pools and networks, and says that it has joined."""
+    async def _become_member(self, pair: KeyPair, undo: Undo) -> None:
+        """Makes the received log the store, makes this member's pools and networks, and says that it has joined. The
+        outcome of that is waited for: the cluster would count on a member that has thrown its log away."""
         node, accepted = self._node, self._accepted
         assert self._session is not None and accepted is not None
         keypair.save(node.directory, "cluster", pair)
@@ -167,24 +168,24 @@ class Join:
             # A cluster of an older version has not taken them with the request to join.
             change(draft, accepted.number, self._addresses, "", replace=False)
 
-        await node.store.transact(joined, author=_AUTHOR, request="PUT /1.0/cluster")
+        await node.store.transact(joined, author=_AUTHOR, request="PUT /1.0/cluster", undo=undo)
 
-    async def _drop(self) -> bool:
-        """Has the cluster forget the join; whether it was too late for that, because the last step had been committed
-        though its outcome was not seen here. Who cannot be told forgets by itself after a minute."""
+    async def _drop(self) -> None:
+        """Has the cluster forget the join. Who cannot be told forgets by itself after a minute."""
         assert self._accepted is not None
         try:
-            answer = await self._request("/internal/cluster/drop", {"number": self._accepted.number})
+            await self._request("/internal/cluster/drop", {"number": self._accepted.number})
         except NodeError as error:
             logger.warning("the cluster was not told that the join failed", error=str(error))
-            return False
-        return bool(answer["joined"])
+
+    async def _remove_parts(self, before: Log) -> None:
+        if self._node.log is not before:
+            await self._nouns.remove_settled(self._node.store.view(), self._node.member, before)
 
     async def _take_back(self, log: Log, member: int, shown: KeyPair) -> None:
         """Leaves no trace on this server."""
         node = self._node
         if node.store.log is not log:
-            await self._nouns.remove_own(only_settled=True)
             node.become(await self._sessions.revert(), member)
             self._sessions.follow()
         if self._session is not None:

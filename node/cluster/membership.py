@@ -14,7 +14,6 @@ from lxdnode.node.cluster.join import Join, JoinRequest
 from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.refetch import Refetching
 from lxdnode.node.cluster.sessions import Sessions
-from lxdnode.node.containers.records import CONTAINERS
 from lxdnode.node.errors import Invalid, NodeError, Unavailable
 from lxdnode.node.members import rules
 from lxdnode.node.members.callers import Peer
@@ -188,7 +187,6 @@ class Membership:
         async def run(_operation: Operation) -> None:
             if self._join is not None or rules.is_clustered(node.store.view()):
                 raise NodeError("the node is already part of a cluster")
-            self._check_empty()
             self._join = join
             try:
                 async with node.locks.hold("cluster", "join"):
@@ -215,16 +213,6 @@ class Membership:
             key = CLUSTER_ADDRESS if current else ADDRESS
             await self._configuration.change({key: address}, replace=False, author=author, request="PUT /1.0/cluster")
         return node.settings.addresses()
-
-    def _check_empty(self) -> None:
-        """A joining server brings nothing: its containers and images would be lost."""
-        view = self._node.store.view()
-        containers = [record.name for _id, record in view.all(CONTAINERS)]
-        images = self._nouns.images.fingerprints(view)
-        if containers or images:
-            kept = [f"containers: {', '.join(containers)}"] if containers else []
-            kept += [f"images: {', '.join(images)}"] if images else []
-            raise Invalid(f"This server still has {' and '.join(kept)}. Delete them, then join")
 
     # Leaving
 

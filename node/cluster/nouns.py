@@ -5,12 +5,16 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from lxdnode.node.containers.containers import Containers
+from lxdnode.node.containers.records import CONTAINERS
+from lxdnode.node.errors import Invalid
 from lxdnode.node.images.images import Images
 from lxdnode.node.members import rules
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.networks import Networks
+from lxdnode.node.storage.records import POOLS, Pool
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft, View
+from lxdnode.raft.log import Log
 
 
 class Noun(Protocol):
@@ -43,12 +47,35 @@ class Nouns:
                 for noun in self:
                     noun.remove_member(draft, member.number)
 
+    def check_empty(self, view: View, own: int) -> None:
+        """Invalid for a server that has what would be lost with its documents, when it joins."""
+        found = {
+            "containers": [record.name for _id, record in view.all(CONTAINERS)],
+            "images": self.images.fingerprints(view),
+            "custom volumes": self.storage.custom_volumes(view, own),
+        }
+        if kept := [f"{kind}: {', '.join(names)}" for kind, names in found.items() if names]:
+            raise Invalid(f"This server still has {' and '.join(kept)}. Delete them, then join")
+
     async def settle_own(self) -> None:
         """Makes this member's part of what all members have, as a part of its join."""
         await self.storage.settle_own()
         await self.networks.settle_own()
 
-    async def remove_own(self, only_settled: bool = False) -> None:
-        """Removes this member's part: of everything when it leaves, `only_settled` of what `settle_own` has made."""
-        await self.storage.remove_own(only_settled)
-        await self.networks.remove_own(only_settled)
+    async def remove_settled(self, view: View, own: int, before: Log) -> None:
+        """Removes what `settle_own` has made, but no pool that it has only found: one with volumes, or one of the store
+        `before` the join. Drivers take over what bears the mark of their pool."""
+        former = {(pool.name, _source(pool, before.identity.member)) for _id, pool in View(before.state).all(POOLS)}
+        found = {pool.name for _id, pool in view.all(POOLS) if (pool.name, _source(pool, own)) in former}
+        found |= {pool for pool, _volume in self.storage.unknown(view)}
+        await self.storage.remove_own(only_settled=True, kept=found)
+        await self.networks.remove_own(only_settled=True)
+
+    async def remove_own(self) -> None:
+        """Removes this member's part of everything, when it leaves."""
+        await self.storage.remove_own()
+        await self.networks.remove_own()
+
+
+def _source(pool: Pool, member: int) -> str:
+    return pool.whole(member).get("source", "")

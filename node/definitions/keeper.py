@@ -329,11 +329,12 @@ class Keeper(ABC, Generic[D]):
             if record is not None and part is not None and part.reason:
                 raise NodeError(f"{self._noun.kind} {record.name} cannot be made on this server: {part.reason}")
 
-    async def remove_own(self, only_settled: bool = False) -> None:
-        """Removes this member's parts: of everything when it leaves, `only_settled` of what `settle_own` has made."""
+    async def remove_own(self, only_settled: bool = False, kept: Collection[str] = ()) -> None:
+        """Removes this member's parts: of everything when it leaves, `only_settled` of what `settle_own` has made.
+        Those with the names `kept` stay."""
         self._left = None if only_settled else self._node.log
         for id, record in self._node.store.view().all(self._noun.table):
-            if not only_settled or id in self._settled:
+            if (not only_settled or id in self._settled) and record.name not in kept:
                 async with self._node.locks.hold(f"{self._noun.kind}:{id}", "remove"):
                     await self.unmake(record)
         self._in_force.clear()

@@ -1,0 +1,131 @@
+"""Joins during which something else happens, and what one that fails leaves of the server that it was."""
+
+import sys
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cluster.conftest import POOL, PREFIX
+from tests.harness.daemons import ApiError, Cluster, within
+
+pytestmark = pytest.mark.slow
+
+_PROGRAM = """
+import os, time, trio
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.registry import find
+from lxdnode.node import cli
+from lxdnode.node.cluster.join import Join
+from lxdnode.node.cluster.nouns import Nouns
+def flagged(word):
+    return os.path.exists(os.environ["LXD_DIR"] + "." + word)
+def slow(descriptor, sync=os.fdatasync):
+    while flagged("slow"):
+        time.sleep(0.05)
+    sync(descriptor)
+def held(word, step):
+    async def late(*arguments):
+        await step(*arguments)
+        print("after", word, flush=True)
+        while flagged(word):
+            await trio.sleep(0.05)
+        if flagged(word + "-fails"):
+            raise DriverError("the host refuses")
+    return late
+async def create(self, create=find("dir").create):
+    return {**self.config, "source": str(self.source)} if flagged("takes") else await create(self)
+os.fdatasync, find("dir").create = slow, create
+Join._catch_up, Nouns.settle_own = held("caught-up", Join._catch_up), held("parts", Nouns.settle_own)
+cli.main()
+"""
+_VOLUMES = "/1.0/storage-pools/{}/volumes/custom"
+
+
+@pytest.fixture
+def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
+    """A cluster of one, and a server that will join it. Files DIRECTORY.WORD change what a daemon does. `slow`: its
+    syncs wait. `caught-up`, `parts`: its join waits after that step. `parts-fails`: it fails there. `takes`: a pool on
+    `dir` is taken with what is in it, as those on LVM and ZFS are."""
+    made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "j")
+    for member in made.members:
+        member.program = [sys.executable, "-c", _PROGRAM]
+    try:
+        made.start()[1].found(storage_pools=[POOL])
+        yield made
+    finally:
+        made.stop()
+
+
+@contextmanager
+def _held(two: Cluster, word: str) -> Iterator[Future[Any]]:
+    """Begins the join, which waits after one of its steps during the block."""
+    joiner, flag, threads = two[2], Path(f"{two[2].directory}.{word}"), ThreadPoolExecutor()
+    flag.touch()
+    try:
+        join = threads.submit(joiner.put, "/1.0/cluster", two.join_request(joiner))
+        within(15, "the join waits", lambda: f"after {word}" in joiner.output())
+        yield join
+    finally:
+        flag.unlink()
+        threads.shutdown(wait=False)
+
+
+def _fail_to_join(two: Cluster) -> None:
+    Path(f"{two[2].directory}.parts-fails").touch()
+    with pytest.raises(ApiError, match="the host refuses"):
+        two[2].put("/1.0/cluster", two.join_request(two[2]))
+    assert not two[2].get("/1.0/cluster")["enabled"]
+
+
+def test_a_join_whose_last_step_is_committed_late_is_not_taken_back(two: Cluster) -> None:
+    first, joiner = two.members
+    slow = Path(f"{first.directory}.slow")
+    with _held(two, "parts") as join:
+        slow.touch()
+    wait([join], 13)  # Longer than two changes are waited for.
+    slow.unlink()
+    within(10, "it is a member", lambda: len(first.get("/1.0/cluster/members")) == 2)
+    join.result()
+    assert joiner.get("/1.0/cluster")["enabled"]
+
+
+def test_a_join_that_fails_leaves_the_data_that_it_found_in_a_pool(two: Cluster) -> None:
+    """A server that has lost its documents joins, to adopt what it has."""
+    data = two[2].directory / "storage-pools/default/custom/lost/data"
+    data.parent.mkdir(parents=True)
+    data.write_text("precious")
+    Path(f"{two[2].directory}.takes").touch()
+    _fail_to_join(two)
+    assert data.read_text() == "precious"
+
+
+def test_a_join_that_fails_leaves_the_pool_that_the_server_had(two: Cluster) -> None:
+    two[2].post("/1.0/storage-pools", POOL)
+    _fail_to_join(two)
+    two[2].post(_VOLUMES.format("default"), {"name": "after"})
+
+
+def test_a_join_that_fails_removes_the_pool_that_it_made(two: Cluster) -> None:
+    _fail_to_join(two)
+    assert not (two[2].directory / "storage-pools/default").exists()
+
+
+def test_a_container_that_is_made_during_a_join_stays(two: Cluster) -> None:
+    joiner, root = two[2], {"type": "disk", "path": "/", "pool": "own"}
+    joiner.post("/1.0/storage-pools", {"name": "own", "driver": "dir"})
+    with _held(two, "caught-up") as join:
+        joiner.post("/1.0/containers", {"name": "late", "source": {"type": "none"}, "devices": {"root": root}})
+    with pytest.raises(ApiError, match="still has containers: late"):
+        join.result()
+    assert joiner.get("/1.0/containers") == ["/1.0/containers/late"]
+
+
+def test_a_server_with_a_custom_volume_does_not_join(two: Cluster) -> None:
+    two[2].post("/1.0/storage-pools", {"name": "own", "driver": "dir"})
+    two[2].post(_VOLUMES.format("own"), {"name": "mine"})
+    with pytest.raises(ApiError, match="still has custom volumes: mine"):
+        two[2].put("/1.0/cluster", two.join_request(two[2]))
