@@ -3,7 +3,8 @@
 Owns how they get documents again, and how they go; refuses to do either unasked. What they were says `former.py`."""
 
 import uuid
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 import msgspec
@@ -84,30 +85,39 @@ class Unknown:
             elif found.volume.kind is Kind.SNAPSHOT:
                 storage.snapshots.link(found.pool, found.volume.name.partition("/")[0])
 
-        return await self._treat([found for found in await self._found() if found.name in names], take)
+        async with self._chosen(names) as volumes:
+            return await self._treat(volumes, take)
 
     async def forget(self, names: Collection[str]) -> list[Item]:
         """Deletes them."""
         await self._node.until_ready()
         runtime, done = self._containers.runner.runtime, []
-        running = dict(await trio.to_thread.run_sync(lambda: list(runtime.scan())))
-        if await self._node.store.barrier() is not None:
-            raise NodeError(
-                "The cluster cannot say now what is known: try again when a majority of its members answers"
-            )
-        if self._node.locks.is_any_object_held:
-            # A volume that is renamed bears a name of which no document speaks yet.
-            raise NodeError("Containers or volumes of this member are being changed: try again when that is done")
-        for found in [found for found in await self._found() if found.name in names]:
-            item = Item(found.name, "deleted")
-            try:
-                if found.volume.kind is Kind.CONTAINER and found.volume.name in running:
-                    raise NodeError("it runs: adopt it, then stop and delete it")
-                await self._delete(found)
-            except (NodeError, DriverError) as error:
-                item = Item(found.name, problem=str(error))
-            done.append(item)
+        async with self._chosen(names) as volumes:
+            running = dict(await trio.to_thread.run_sync(lambda: list(runtime.scan())))
+            for found in volumes:
+                item = Item(found.name, "deleted")
+                try:
+                    if found.volume.kind is Kind.CONTAINER and found.volume.name in running:
+                        raise NodeError("it runs: adopt it, then stop and delete it")
+                    await self._delete(found)
+                except (NodeError, DriverError) as error:
+                    item = Item(found.name, problem=str(error))
+                done.append(item)
         return done
+
+    @asynccontextmanager
+    async def _chosen(self, names: Collection[str]) -> AsyncIterator[list[_Found]]:
+        """Those of the names, which nobody else here adopts or deletes during the block. NodeError when it cannot be
+        told now that they are unknown."""
+        async with self._node.locks.hold("unknown", "adopt or forget"):
+            if await self._node.store.barrier() is not None:
+                raise NodeError(
+                    "The cluster cannot say now what is known: try again when a majority of its members answers"
+                )
+            if self._node.locks.is_any_object_held:
+                # A volume that is renamed bears a name of which no document speaks yet.
+                raise NodeError("Containers or volumes of this member are being changed: try again when that is done")
+            yield [found for found in await self._found() if found.name in names]
 
     async def _delete(self, found: _Found) -> None:
         """Removes the data, and the link that led to them: a container of that name may be on another pool."""
