@@ -30,6 +30,8 @@ def size_of(config: Mapping[str, str]) -> int:
 
 async def grow(volume: Path, size: int) -> None:
     """Has the disk there, with `size` bytes at least. It is never cut: nobody knows what its end holds."""
+    if size >= 1 << 63:
+        raise DriverError(f"No disk can have {size} bytes: give a smaller size")
     with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
         await trio.to_thread.run_sync(_grow, file, size)
     await tree.sync_names(volume)

@@ -83,6 +83,8 @@ def test_a_disk_grows_and_never_shrinks(disks: Disks) -> None:
     assert disks.says("disk") == ("now", 2 * SIZE)
     with pytest.raises(ApiError, match='Block volumes cannot be shrunk: "disk" has 16777216 bytes'):
         disks.api.patch(f"{disks.url}/disk", {"config": {"size": "1MiB"}})
+    with pytest.raises(ApiError, match="No disk can have 9223372036854775808 bytes"):
+        disks.api.patch(f"{disks.url}/disk", {"config": {"size": str((1 << 63) - 1)}})
     disks.do("restore", "disk", "before")
     assert disks.says("disk") == ("before", 2 * SIZE)
 
