@@ -271,6 +271,7 @@ def _followers(parts: Parts) -> tuple[Follower, ...]:
         parts.endpoints.warn,
         parts.endpoints.keep_key_apart,
         loop.run,
+        node.arrears.run,
         partial(parts.storage.fullness.watch, node.ready),
         parts.updates.keep,
         parts.storage.tend,

@@ -3,10 +3,10 @@
 Refuses to know what is built on it: networks, storage, images, containers and the cluster (`parts.py`)."""
 
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 import trio
@@ -18,6 +18,8 @@ from lxdnode.node.members.rules import find_member
 from lxdnode.node.members.trust import Logins, Trust
 from lxdnode.node.operations.operations import Operations
 from lxdnode.node.settings.settings import Settings
+from lxdnode.node.store.arrears import Arrears
+from lxdnode.node.store.documents import Draft
 from lxdnode.node.store.store import Store
 from lxdnode.node.wire.keypair import KeyPair
 from lxdnode.raft.log import Log
@@ -74,6 +76,7 @@ class Node:
     shown: KeyPair
     operations: Operations
     locks: Locks = field(default_factory=Locks)
+    arrears: Arrears = field(default_factory=Arrears)
     ready: trio.Event = field(default_factory=trio.Event)
     shutdown: trio.Event = field(default_factory=trio.Event)
 
@@ -122,6 +125,11 @@ class Node:
         self.store.log, self.store.member = log, member
         found = find_member(self.store.view(), member)
         self.operations.belong_to(member, found.incarnation if found else 0)
+
+    async def forget(self, rule: Callable[[Draft], None], request: str) -> None:
+        """Commits a rule that deletes the documents of what has gone from this host. After Unavailable it follows as
+        soon as it can."""
+        await self.arrears.do(partial(self.store.transact, rule, author=f"member:{self.member}", request=request))
 
     async def until_ready(self) -> None:
         """Returns once containers may be made and changed, soon after the daemon's start. Unavailable while others are

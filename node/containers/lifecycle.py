@@ -6,6 +6,7 @@ processes to `running/runner.py`, files and the intents of work on them to `data
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -18,7 +19,7 @@ from lxdnode.node.containers import rules
 from lxdnode.node.containers.data import Data, root_size
 from lxdnode.node.containers.intents import check_finished
 from lxdnode.node.containers.moves.transfers import Transfers
-from lxdnode.node.containers.records import CONTAINERS, FROZEN, RUNNING, STOPPED, Container, Expanded, expand
+from lxdnode.node.containers.records import CONTAINERS, FROZEN, RUNNING, STOPPED, Expanded, expand
 from lxdnode.node.containers.running import checks
 from lxdnode.node.containers.running.live import Live
 from lxdnode.node.containers.running.runner import Runner
@@ -36,6 +37,8 @@ logger = structlog.get_logger(__name__)
 _ASK_AGAIN = 2.0
 _COPYING = {"snapshot", "copy", "backup", "migrate", "publish"}
 """Work that reads the files of a container, which may run meanwhile."""
+_WAITING = {"update", "delete a snapshot", "rename a snapshot"}
+"""Other work that waits for a quorum which has gone, while a container runs."""
 
 
 class Lifecycle:
@@ -63,11 +66,8 @@ class Lifecycle:
         `operation`: the id of the one that it is for."""
         request = f"create container {wanted.name}"
         await self._node.until_ready()
-
-        def reserve(draft: Draft) -> Container:
-            return rules.reserve(draft, id, wanted, self.host, operation)
-
-        container = await self._node.store.transact(reserve, author=author, request=request)
+        reserve = partial(rules.reserve, id=id, wanted=wanted, host=self.host, operation=operation)
+        container = await self._node.store.transact(reserve, author=author, request=request, waits=True)
         async with self._node.locks.hold(id, "create"), Undo() as undo:
             undo.add(f"forget container {wanted.name}", self.forget, id)
             async with self.runner.maas.changing(None, self._get(id)):
@@ -115,19 +115,16 @@ class Lifecycle:
 
         async with self._node.locks.hold(id, "update"), self.runner.alone(id):
             await self._check_raw(found := self._get(id), change)
-            name = found.name
+            name, store = found.name, self._node.store
             with self.data.resizing(found, change(found)):
-                old, new = await self._node.store.transact(write, author=author, request=f"update container {name}")
+                old, new = await store.transact(write, author=author, request=f"update container {name}", waits=True)
                 try:
                     await checks.check_next_start(self._node, self.runner, id)
                     async with self.runner.maas.changing(old, self._get(id)):
                         await self._apply(id, old)
                 except Exception:  # Whatever it is, the documents must not want what is not in force.
-                    await self._node.store.transact(
-                        lambda draft: rules.restore(draft, old, new, self.host),
-                        author=author,
-                        request=f"take back an update of {name}",
-                    )
+                    restore = partial(rules.restore, old=old, new=new, host=self.host)
+                    await store.insist(restore, author=author, request=f"take back an update of {name}")
                     raise
 
     async def _check_raw(self, old: Expanded, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
@@ -171,9 +168,10 @@ class Lifecycle:
 
     async def _delete(self, id: str, author: str) -> None:
         request = f"delete container {self.runner.reports.name(id)}"
-        rules.condemn(Draft(self._node.log.state), id)  # For its refusals, before MAAS gives the addresses away.
+        condemn = partial(rules.condemn, id=id)
+        condemn(Draft(self._node.log.state))  # For its refusals, before MAAS gives the addresses away.
         async with self.runner.maas.changing(self._get(id), None):
-            await self._node.store.transact(lambda draft: rules.condemn(draft, id), author=author, request=request)
+            await self._node.store.transact(condemn, author=author, request=request, waits=True)
         await self.data.remove_all(id, self._get(id).container)
         await self.forget(id)
 
@@ -221,8 +219,9 @@ class Lifecycle:
             await live.running.kill()
             async with self._node.locks.hold(id, "stop"):
                 return  # The other one has reported it.
-        if force and (self._node.locks.holder(id) in _COPYING or self.transfers.leaves(id)):
-            await self._end_while_copied(id, live)
+        lasting = _COPYING | _WAITING if self._node.log.status().missing else _COPYING
+        if force and (self._node.locks.holder(id) in lasting or self.transfers.leaves(id)):
+            await self._end_meanwhile(id, live)
             return
         async with self.exclusive(id, "stop"):
             live = self._require(id, "The container is already stopped")
@@ -297,8 +296,8 @@ class Lifecycle:
         event = "container-stopped" if force else "container-shutdown"
         await self.runner.reports.tell(id, STOPPED, event, power=power)
 
-    async def _end_while_copied(self, id: str, live: Live) -> None:
-        """Ends a container at once whose files are being copied: a container can hold that up for as long as it runs
+    async def _end_meanwhile(self, id: str, live: Live) -> None:
+        """Ends a container at once during lasting work: a container can hold up a copy for as long as it runs
         (drivers/storage/tree.py). A snapshot, copy or backup has its files as they are then."""
         self.transfers.break_off(id)
         await self._end(id, live, timeout=0, force=True)
@@ -376,8 +375,7 @@ class Lifecycle:
 
     async def forget(self, id: str) -> None:
         """Removes the documents of a container whose data have gone."""
-        author, request = f"member:{self._node.member}", f"forget container {self.runner.reports.name(id)}"
-        await self._node.store.transact(lambda draft: rules.forget(draft, id), author=author, request=request)
+        await self._node.forget(partial(rules.forget, id=id), f"forget container {self.runner.reports.name(id)}")
 
     def _get(self, id: str) -> Expanded:
         return expand(self._node.store.view(), id)

@@ -88,9 +88,9 @@ class Volumes:
             volume_rules.confirm(draft, pool_id, id)
             also(draft, id)
 
-        pool_id, id = await self._write(author, request, reserve)
+        pool_id, id = await self._node.store.transact(reserve, author=author, request=request, waits=True)
         async with self._node.locks.hold(id, "create"), Undo() as undo:
-            undo.add(f"forget volume {volume.name}", self._forget, pool_id, id, author)
+            undo.add(f"forget volume {volume.name}", self._node.arrears.do, self._forget, pool_id, id, author)
             await make(driver, id)
             undo.add(f"delete volume {volume.name}", driver.delete_volume, on_host(fresh))
             await apply_size(driver, fresh)  # A copy has the limit of its source.

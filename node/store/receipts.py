@@ -16,7 +16,8 @@ class Receipts:
     """Those of one member, which alone writes them."""
 
     def __init__(self) -> None:
-        self._awaited: set[str] = set()
+        self._awaited: list[str] = []
+        """An id is there twice while a client repeats a change that is still waited for."""
 
     @contextmanager
     def added(self, state: State, change: Transaction) -> Iterator[Transaction]:
@@ -24,7 +25,7 @@ class Receipts:
         expects nothing of them: changes do not conflict by their receipts."""
         table, group = RECEIPTS.name, str(change.member)
         old = [Delete(table, group, id) for id in state.group(table, group) if id not in self._awaited]
-        self._awaited.add(change.id)
+        self._awaited.append(change.id)
         try:
             yield replace(change, writes=(*change.writes, *old, Put(table, group, change.id, RECEIPTS.encode(Mark()))))
         finally:

@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+import structlog
 import trio
 
 from lxdnode.drivers.undo import Undo
@@ -28,6 +29,7 @@ from lxdnode.raft.errors import TooLarge as LogTooLarge
 from lxdnode.raft.log import Log
 from lxdnode.raft.transaction import Committed, Conflict, Expired, Outcome, Transaction, born_of, new_id
 
+logger = structlog.get_logger(__name__)
 T = TypeVar("T")
 _ATTEMPTS = 20
 _PAUSE = 0.1
@@ -77,25 +79,43 @@ class Store:
         request: str,
         transaction: str | None = None,
         undo: Undo | None = None,
+        waits: bool = False,
     ) -> T:
         """Runs `rule` on a draft of the newest snapshot and commits what it wrote; returns what it returned.
 
         On a conflict the rule runs again on the newer snapshot. `transaction` is an id given by the client, under
         which a repeated request is applied once: AlreadyDone when it was, Invalid when that cannot be told any more.
         `undo` takes back work on this host that stands or falls with the change: an unknown outcome is waited for then,
-        however long the others are away, and nothing is taken back when the daemon ends before.
+        however long the others are away, and nothing is taken back when the daemon ends before. `waits`: it is
+        waited for without one too, since work must follow the change that nobody else would do.
         Raises what the rule raises; Unavailable when there is no quorum or the outcome is unknown."""
+        undo = undo or (Undo() if waits else None)
         if transaction is None:
             return await self._transact(rule, author, request, None, undo)
         await self._check_new(transaction)
         try:
-            return await self._transact(rule, author, request, transaction)
+            return await self._transact(rule, author, request, transaction, undo)
         except Unavailable as error:
             # Nothing was changed now, but what was asked before under this id may be in a log, and be committed later.
             raise Unavailable(self._unknown(transaction)) from error
 
+    async def insist(self, rule: Callable[[Draft], T], *, author: str, request: str) -> T:
+        """As `transact`, for what is a fact on this host already: a quorum is waited for, however long that takes.
+        Unavailable only when the cluster goes on without this server."""
+        said = ""
+        while True:
+            try:
+                return await self.transact(rule, author=author, request=request, waits=True)
+            except Unavailable as error:
+                if self.excluded:
+                    raise
+                if str(error) != said:
+                    logger.warning("a change waits until it can be committed", request=request, why=str(error))
+                said = str(error)
+            await trio.sleep(_AGAIN)
+
     async def _transact(
-        self, rule: Callable[[Draft], T], author: str, request: str, transaction: str | None, undo: Undo | None = None
+        self, rule: Callable[[Draft], T], author: str, request: str, transaction: str | None, undo: Undo | None
     ) -> T:
         for attempt in range(_ATTEMPTS):
             draft, answer = await self._draft(rule)

@@ -144,8 +144,7 @@ class Backups:
                 logger.error("backup still unfinished", backup=id, error=str(error))
 
     async def _forget(self, container: str, id: str) -> None:
-        member = f"member:{self._node.member}"
-        await self._write(member, "forget", lambda draft: backup_rules.forget(draft, container, id))
+        await self._node.forget(lambda draft: backup_rules.forget(draft, container, id), "forget backup")
 
     async def _write(self, author: str, what: str, rule: Callable[[Draft], None], undo: Undo | None = None) -> None:
-        await self._node.store.transact(rule, author=author, request=f"{what} backup", undo=undo)
+        await self._node.store.transact(rule, author=author, request=f"{what} backup", undo=undo, waits=True)

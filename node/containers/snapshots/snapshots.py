@@ -5,7 +5,7 @@ processes (`checkpoints.py` does)."""
 
 import uuid
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import msgspec
 import structlog
@@ -21,7 +21,7 @@ from lxdnode.node.containers.running.live import Live
 from lxdnode.node.containers.snapshots import checkpoints
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.containers.snapshots.pauses import pause
-from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.node import Node
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
@@ -56,6 +56,7 @@ class Snapshots:
                 lambda draft: snapshot_rules.reserve(draft, container, id, name, stateful=stateful),
                 author=author,
                 request=request,
+                waits=True,
             )
             undo.add("forget the snapshot", self._forget, container, id)
             undo.add("remove its volume", self._volumes.delete, owner.pool, owner.name, name)
@@ -112,6 +113,7 @@ class Snapshots:
                 lambda draft: snapshot_rules.condemn(draft, container, id),
                 author=author,
                 request=f"delete snapshot {owner.name}/{name}",
+                waits=True,
             )
             await self._volumes.delete(owner.pool, owner.name, name)
             await self._forget(container, id)
@@ -134,6 +136,7 @@ class Snapshots:
                 checkpoints.require("Failed to restore container state.")
             rules.restore_snapshot(Draft(self._node.log.state), container, id, self._containers.host)
             self._lost_by(container, owner, id)  # For its refusal.
+            self._node.store.check_quorum()
             runs = self._containers.runner.live(container) is not None
             intent = SnapshotWork("start", container, runs=runs or stateful, stateful=stateful)
             try:
@@ -177,13 +180,14 @@ class Snapshots:
                 snapshot_rules.condemn(draft, container, newer)
 
         request = f"restore snapshot {owner.name}/{snapshot.name}"
-        await self._node.store.transact(write, author=author, request=request)
+        await self._node.store.insist(write, author=author, request=request)
         after = expand(self._node.store.view(), container)
         self._containers.runner.maas.follow(after, expand(view, container))
         await self._containers.data.limit(after)
         for newer, name in lost.items():
             await self._volumes.delete(owner.pool, owner.name, name)
-            await self._forget(container, newer)
+            with suppress(Unavailable):  # It follows, and the restore is complete without it.
+                await self._forget(container, newer)
 
     # What a daemon that died has left.
 
@@ -229,11 +233,7 @@ class Snapshots:
         self._node.notes.delete(SNAPSHOTS, id)
 
     async def _forget(self, container: str, id: str) -> None:
-        await self._node.store.transact(
-            lambda draft: snapshot_rules.forget(draft, container, id),
-            author=f"member:{self._node.member}",
-            request="forget snapshot",
-        )
+        await self._node.forget(lambda draft: snapshot_rules.forget(draft, container, id), "forget snapshot")
 
     def _owner(self, container: str) -> Container:
         found = self._node.store.view().get(CONTAINERS, container)
