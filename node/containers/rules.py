@@ -31,6 +31,7 @@ from lxdnode.node.containers.records import (
     Snapshot,
     Status,
     expand,
+    overlay,
 )
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
@@ -220,8 +221,16 @@ def restore(draft: Draft, old: Expanded, new: Expanded, host: Host) -> None:
     volatile.put_back(draft, old.id, host.member, host.range, old.config, kept, now.status.volatile)
     fields = _undone(*(msgspec.structs.asdict(one.container) for one in (old, new, now)))
     fields["devices"] = _undone(*(one.container.devices for one in (old, new, now)))
-    put(draft, old.id, now.container, Container(**fields))
+    put(draft, old.id, now.container, _mended(draft, Container(**fields)))
     draft.put(STATUS, old.id, msgspec.structs.replace(now.status, volatile=kept))
+
+
+def _mended(view: View, container: Container) -> Container:
+    """A container without the profiles that were deleted while it did not use them. It keeps a root disk."""
+    left = {id: profile for id in container.profiles if (profile := view.get(PROFILES, id)) is not None}
+    expanded = overlay(list(left.values()), {}, container.devices)[1]
+    devices = snapshot_rules.on_pool(container.devices, expanded, container.pool)
+    return msgspec.structs.replace(container, profiles=list(left), devices=devices)
 
 
 def _undone(old: Mapping[str, Any], new: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:

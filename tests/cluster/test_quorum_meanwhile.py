@@ -175,6 +175,17 @@ def test_a_refused_update_that_is_committed_late_is_taken_back(scene: Scene) -> 
     assert "user.refused" not in scene.member.get(path)["config"]
 
 
+def test_a_container_keeps_a_root_disk_when_the_profile_to_go_back_to_was_deleted(scene: Scene) -> None:
+    member = scene.member
+    member.post("/1.0/profiles", {"name": "former", "devices": {"root": PROFILE["devices"]["root"]}})
+    path = scene.create("bereft", profiles=["former"])
+    with scene.held(partial(member.patch, path, _REFUSED | {"profiles": ["default"]}), "take back"):
+        member.delete("/1.0/profiles/former")
+    found = member.get(path)
+    assert (found["profiles"], found["expanded_devices"]) == ([], {"root": PROFILE["devices"]["root"]})
+    member.put(f"{path}/state", {"action": "start"})
+
+
 def _kind(scene: Scene, kind: str, name: str) -> tuple[str, dict[str, Any]]:
     """Where an object of a kind is made on the member, and with which body."""
     if kind == "volume":
