@@ -330,10 +330,10 @@ class Call:
         if self.transaction is None:
             self.match(etag)
 
-    async def transact(self, rule: Callable[[Draft], T]) -> T:
+    async def transact(self, rule: Callable[[Draft], T], *, waits: bool = False) -> T:
         """Commits what `rule` writes on behalf of the caller (see `Store.transact`)."""
         return await self.node.store.transact(
-            rule, author=self.caller.author, request=self.request, transaction=self.transaction
+            rule, author=self.caller.author, request=self.request, transaction=self.transaction, waits=waits
         )
 
     async def view(self) -> View:

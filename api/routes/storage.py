@@ -71,8 +71,9 @@ async def patch_pool(call: Call) -> Response:
 @route("DELETE", "/1.0/storage-pools/<name>", extension="storage", once=True)
 async def delete_pool(call: Call) -> Response:
     """Deletes a pool that nobody uses, on every member."""
-    _id, record = (await call.view()).named(POOLS, call.arguments["name"])
-    id = await call.transact(lambda draft: rules.remove(draft, call.arguments["name"]))
+    name = call.arguments["name"]
+    # A repeat would find no record any more of what a shared pool stands on: this request waits for its outcome.
+    record, id = await call.transact(lambda draft: (draft.named(POOLS, name)[1], rules.remove(draft, name)), waits=True)
     await call.parts.storage.await_removed(id)
     await call.parts.storage.shared.remove(record)
     return empty()

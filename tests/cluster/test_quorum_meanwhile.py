@@ -232,3 +232,13 @@ def test_what_is_deleted_frees_its_name(scene: Scene, kind: str, fault: str) -> 
     else:
         scene.cut_off(delete, f"forget {kind}")
     within(15, "its name is free", lambda: create() or True)
+
+
+def test_what_a_pool_stood_on_goes_when_its_deletion_is_committed_late(scene: Scene) -> None:
+    member = scene.member
+    member.post("/1.0/storage-pools", POOL | {"name": "late"})
+    headers = {"X-LXD-Node-Transaction": member.get("/internal/transaction")}
+    delete = partial(member.ask, "DELETE", "/1.0/storage-pools/late", None, headers)
+    scene.late(delete)
+    assert "what it stood on is removed: late" in member.output()
+    delete()
