@@ -78,7 +78,7 @@ class Shared:
         """Brings this member's volumes of a pool into use. One that cannot be leaves the others of use."""
         driver, limiter = self._pools.driver_of(pool), trio.CapacityLimiter(_AT_A_TIME)
         if driver.is_shared:
-            async with trio.open_nursery() as nursery:
+            async with self._pools.held(pool.name), trio.open_nursery() as nursery:
                 for volume in volume_rules.of_member(self._node.store.view(), pool.name, self._node.member):
                     nursery.start_soon(_make_ready, driver, volume, limiter)
 

@@ -8,10 +8,13 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from lxdnode.drivers.storage.ceph.driver import Ceph
 from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.storage import rules
+from lxdnode.node.node import Locks
+from lxdnode.node.storage import rules, volume_rules
+from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import KIND, Pool
 from lxdnode.node.storage.shared import Shared
 from lxdnode.node.store.store import Store
@@ -69,3 +72,24 @@ async def test_an_osd_pool_stays_when_its_storage_pool_may_still_come_to_be(
     for receive, member, messages in held:
         receive(member, messages)
     await within(10, lambda: node.store.view().find(KIND, "p") is not None)
+
+
+async def test_nothing_is_removed_in_the_background_while_volumes_are_brought_into_use(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """What was removed in between would be mounted, or get its directory again."""
+    done: list[str] = []
+
+    async def make_ready(pool: Ceph, volume: str) -> None:
+        await trio.testing.wait_all_tasks_blocked()
+        done.append("brought")
+
+    monkeypatch.setattr(Ceph, "make_ready", make_ready)
+    monkeypatch.setattr(volume_rules, "of_member", lambda *_: ["volume"])
+    node: Any = SimpleNamespace(store=SimpleNamespace(view=dict), member=1, directory=tmp_path, locks=Locks())
+    pools = Pools(node)
+    nursery.start_soon(Shared(node, pools).bring, POOL)
+    await trio.lowlevel.checkpoint()
+    await trio.lowlevel.checkpoint()
+    async with pools.held(POOL.name):
+        assert done == ["brought"]
