@@ -78,9 +78,9 @@ class Endings:
         member = self._node.member
         if intent.side in ("receive", "take"):
             container = self._node.store.view().get(CONTAINERS, id)
-            if intent.side == "take" and container is not None and container.phase == "moving":
+            if intent.side == "take" and container is not None:  # Also one that is not moving: that may still come.
                 await self._take_back(id, container.member)
-                container = self._get(id)
+                container = self._node.store.view().get(CONTAINERS, id)
             if container is not None and container.phase == "moving":
                 raise Unavailable("the move has not ended yet")
             has_stayed = container is not None and container.member == member
