@@ -33,11 +33,13 @@ _BETWEEN_REPORTS = 1.0
 @dataclass(frozen=True)
 class Kept:
     """As what an image that comes is kept: with `auto_update` and its source only when it was not named by its whole
-    fingerprint, unless the source `is_recorded` in any case; `cached` when it comes with a container."""
+    fingerprint, unless the source `is_recorded` in any case; `cached` when it comes with a container. `check`
+    raises when it is not wanted any more after its download."""
 
     auto_update: bool = False
     cached: bool = False
     is_recorded: bool = False
+    check: Callable[[], None] = lambda: None
 
     def lay_over(self, image: Image, source: Remote, found: Found) -> Image:
         """The image as it is kept."""
@@ -78,6 +80,7 @@ class Downloads:
         async with self._images.incoming(leaves_room=True) as incoming:
             image = kept.lay_over(await self._download(server, found, incoming, report), source, found)
             async with self._images.lock(found.fingerprint, "download"):
+                kept.check()
                 return self._known(found) is None and await self._images.publish(incoming, image, author)
 
     async def _keep(self, source: Remote, found: Found, author: str, kept: Kept) -> None:

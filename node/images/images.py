@@ -253,9 +253,11 @@ class Images:
         )
         await self.reconcile(found)
 
-    async def supersede(self, old: str, new: str, author: str) -> None:
-        """Puts a newer image in the place of an older one, which is deleted. NotFound."""
-        await self._write(author, f"update image {old[:12]}", lambda draft: rules.supersede(draft, old, new))
+    async def supersede(self, old: str, new: str, auto_update: bool, author: str) -> None:
+        """Puts a newer image in the place of an older one, which is deleted (`rules.supersede`)."""
+        await self._write(
+            author, f"update image {old[:12]}", lambda draft: rules.supersede(draft, old, new, auto_update)
+        )
         await self.reconcile(old)
 
     async def note_use(self, fingerprint: str) -> None:

@@ -164,8 +164,15 @@ def condemn(draft: Draft, prefix: str) -> str:
     return fingerprint
 
 
-def supersede(draft: Draft, old: str, new: str) -> None:
-    """Deletes an image in favour of a newer one, which gets its aliases and its last use. NotFound."""
+def check_refreshed(view: View, fingerprint: str, auto_update: bool) -> None:
+    """NodeError when `auto_update` of an image is no longer what it was when its refresh began. NotFound."""
+    if find(view, fingerprint)[1].auto_update != auto_update:
+        raise NodeError(f"Image {fingerprint[:12]} was not refreshed: its auto_update was changed meanwhile")
+
+
+def supersede(draft: Draft, old: str, new: str, auto_update: bool) -> None:
+    """Deletes an image in favour of a newer one, which gets its aliases and its last use. NodeError."""
+    check_refreshed(draft, old, auto_update)
     for alias in aliases(draft, old):
         replace_alias(draft, alias.name, new, alias.description)
     used, since = draft.get(USES, old), draft.get(USES, new) or Use()

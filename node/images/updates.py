@@ -64,11 +64,15 @@ class Updates:
         fingerprint, image = rules.find(self._node.store.view(), fingerprint)
         if image.update_source is None:
             raise NotFound(f"Image source not found: '{fingerprint[:12]}' came from no server")
-        kept = Kept(image.auto_update, image.cached)
+        kept = Kept(
+            image.auto_update,
+            image.cached,
+            check=lambda: rules.check_refreshed(self._node.store.view(), fingerprint, image.auto_update),
+        )
         new = await self._downloads.get(image.update_source, author, report, kept)
         if new == fingerprint:
             return False
-        await self._images.supersede(fingerprint, new, author)
+        await self._images.supersede(fingerprint, new, image.auto_update, author)
         return True
 
     async def keep(self, own: Log) -> None:
@@ -107,6 +111,7 @@ class Updates:
 
     async def _update(self, fingerprint: str, server: str) -> None:
         try:
+            rules.check_refreshed(self._node.store.view(), fingerprint, auto_update=True)  # Others came before it.
             if await self.refresh(fingerprint, self._author, lambda _text: None):
                 logger.info("image updated", old=fingerprint, server=server)
         except Exception as error:

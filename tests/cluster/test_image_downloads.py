@@ -124,6 +124,26 @@ def test_a_slow_server_does_not_hold_up_the_updates_from_others(site: web.Web, m
     within(20, "the slow one's", lambda: sorted(member.get(IMAGES)) == both)
 
 
+def test_an_update_that_is_switched_off_meanwhile_ends(cluster: Cluster, site: web.Web, member: Daemon) -> None:
+    old = Streams(site, "/off")
+    path, source = f"{IMAGES}/{old.fingerprint}", old.source(alias="bb", certificate=site.pair.certificate)
+    member.post(IMAGES, {"source": source, "auto_update": True})
+    site.held = {Streams(site, "/off", seed=2).paths[1]}
+    site.asked.clear()
+
+    def ends() -> int:
+        return sum(one.output().count(f"image {how}updated") for one in cluster.members for how in ("", "not "))
+
+    before = ends()
+    member.kill()
+    member.start().wait_ready()
+    within(20, "the new one is downloaded", lambda: f"GET {old.paths[1]}" in site.asked)
+    member.patch(path, {"auto_update": False})
+    site.release()
+    within(20, "the update has ended", lambda: ends() > before)
+    assert member.get(IMAGES) == [path]
+
+
 def test_no_server_fills_the_disk(site: web.Web, member: Daemon) -> None:
     assert member.process is not None
     there = ["nsenter", "-t", str(member.process.pid), "--mount"]  # The daemon has mounts of its own.

@@ -99,13 +99,13 @@ def test_uses_within_a_minute_are_written_once(world: World) -> None:
 def test_a_newer_image_gets_what_belonged_to_the_older_one(world: World) -> None:
     world.do(lambda draft: rules.create_alias(draft, "x", ONE, "d"))
     world.do(lambda draft: rules.note_use(draft, ONE))
-    world.do(lambda draft: rules.supersede(draft, ONE, TWO))
+    world.do(lambda draft: rules.supersede(draft, ONE, TWO, auto_update=False))
     [alias] = rules.aliases(world.view, TWO)
     assert (alias.name, alias.description) == ("x", "d")
     assert world.view.get(USES, TWO) is not None and world.view.get(USES, ONE) is None
     assert [one for one, _image in rules.all_images(world.view)] == [TWO]
     with pytest.raises(NotFound):
-        world.do(lambda draft: rules.supersede(draft, ONE, TWO))
+        world.do(lambda draft: rules.supersede(draft, ONE, TWO, auto_update=False))
 
 
 def test_an_image_of_a_container_expires_when_it_was_not_used_for_long(world: World) -> None:
