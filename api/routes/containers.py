@@ -175,7 +175,7 @@ async def patch_container(call: Call) -> Response:
     body = await call.json(ContainerPut)
     if body.restore:
         raise Invalid("Can't call PATCH in restore mode.")
-    await _update(call, here.id, lambda old: _merged(old, body))
+    await call.node.operations.carry_out(lambda: _update(call, here.id, lambda old: _merged(old, body)))
     return empty()
 
 

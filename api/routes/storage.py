@@ -72,10 +72,17 @@ async def patch_pool(call: Call) -> Response:
 async def delete_pool(call: Call) -> Response:
     """Deletes a pool that nobody uses, on every member."""
     name = call.arguments["name"]
-    # A repeat would find no record any more of what a shared pool stands on: this request waits for its outcome.
-    record, id = await call.transact(lambda draft: (draft.named(POOLS, name)[1], rules.remove(draft, name)), waits=True)
-    await call.parts.storage.await_removed(id)
-    await call.parts.storage.shared.remove(record)
+
+    def remove(draft: Draft) -> tuple[Record, str]:
+        return draft.named(POOLS, name)[1], rules.remove(draft, name)
+
+    async def delete() -> None:
+        # It waits, since a repeat would find no record any more of what a shared pool stands on.
+        record, id = await call.transact(remove, waits=True)
+        await call.parts.storage.await_removed(id)
+        await call.parts.storage.shared.remove(record)
+
+    await call.node.operations.carry_out(delete)
     return empty()
 
 

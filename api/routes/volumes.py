@@ -54,7 +54,9 @@ async def create_volume(call: Call) -> Response:
     if body.source.type not in ("", "copy", "migration"):
         raise Invalid(f"unknown source type {body.source.type}")
     if body.source.type != "migration" and not body.source.name:
-        await call.parts.storage.volumes.create(pool, fresh, call.caller.author)
+        await call.node.operations.carry_out(
+            partial(call.parts.storage.volumes.create, pool, fresh, call.caller.author)
+        )
         return empty()
     refresh = call.parts.containers.runner.volume_owners.check_idle if body.source.refresh else None
     target = Target(pool, fresh, call.caller.author, refresh, body.source.volume_only or "/" in body.source.name)

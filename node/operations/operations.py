@@ -13,8 +13,9 @@ from typing import Any, Literal
 import structlog
 import trio
 
-from lxdnode.node.errors import Invalid, NotFound, cause, is_fault, words_of
+from lxdnode.node.errors import Invalid, NotFound, Unavailable, cause, is_fault, words_of
 from lxdnode.node.members.callers import Caller, asking
+from lxdnode.node.store.store import in_doubt
 from lxdnode.node.wire.sockets import Sockets, new_secret
 
 logger = structlog.get_logger(__name__)
@@ -83,7 +84,7 @@ class Operation:
 
     @property
     def is_final(self) -> bool:
-        """Whether its work has ended."""
+        """Whether its client has been told how it ends."""
         return self.status >= SUCCESS
 
     @property
@@ -157,6 +158,7 @@ class Operation:
     async def perform(self, run: Run | None) -> None:
         """Runs the work to its end. Never raises but Cancelled: a failure becomes `err`."""
         asking.set(self.author)
+        in_doubt.set(lambda error: self._end(FAILURE, str(error)))
         try:
             with self._scope:
                 if run is None:
@@ -191,6 +193,8 @@ class Operation:
         self._publish(self)
 
     def _end(self, status: int, err: str = "") -> None:
+        if self.is_final:  # Its client was told that the outcome is in doubt, and the work has gone on.
+            return
         self.status, self.err = status, err
         if self.sockets is not None:
             self.sockets.release()
@@ -246,6 +250,33 @@ class Operations:
             await trio.sleep(KEPT)
         finally:
             del self._known[operation.id]
+
+    async def carry_out(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Does the work of a request that is answered without an operation, and raises what it raises. Unavailable when
+        its outcome is in doubt: it goes on then."""
+        told, failures = trio.Event(), list[Exception]()
+
+        def fail(error: Exception) -> None:
+            if told.is_set():
+                logger.warning("work has failed after its client was answered", why=str(error))
+            failures.append(error)
+            told.set()
+
+        async def run() -> None:
+            in_doubt.set(fail)
+            try:
+                await work()
+            except Exception as error:
+                fail(error)
+            except trio.Cancelled:
+                fail(Unavailable("the daemon was shut down"))
+                raise
+            told.set()
+
+        self._nursery.start_soon(run)
+        await told.wait()
+        if failures:
+            raise failures[0]
 
     def get(self, id: str) -> Operation:
         """An operation of this member. NotFound for an unknown one, and KEPT seconds after the end."""

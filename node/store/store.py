@@ -3,7 +3,9 @@
 Owns the retry on conflict and the translation of the log's outcomes into errors; refuses to know what is written."""
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
+from functools import partial
 from typing import TypeVar
 
 import structlog
@@ -31,12 +33,16 @@ from lxdnode.raft.transaction import Committed, Conflict, Expired, Outcome, Tran
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
+_Commit = Callable[[Transaction], Awaitable[object]]
 _ATTEMPTS = 20
 _PAUSE = 0.1
 """Seconds that the pause after a conflict grows by: many who write the same must not meet again each time."""
 _AGAIN = 0.5
 """Seconds until a change whose outcome is unknown is proposed again: without a quorum that is refused at once."""
 _UNCONFIRMED = "Nothing was changed: this member cannot ask the others whether its state is the newest"
+_IN_DOUBT = (
+    "outcome unknown: no majority has answered in time. This may still be carried out: look before you ask again"
+)
 
 _WAY_OUT = (
     'Its containers run on. When they are to stay, "lxd-node cluster leave" makes it a server of its own with all that '
@@ -46,6 +52,8 @@ SUPERSEDED = (
     f"Nothing was changed: the cluster was recovered on another member, and goes on without this server. {_WAY_OUT}"
 )
 REMOVED = f"Nothing was changed: this server was removed from its cluster, and keeps what only it has. {_WAY_OUT}"
+in_doubt: ContextVar[Callable[[Unavailable], None]] = ContextVar("in_doubt", default=lambda error: None)
+"""Tells the client of this task that a change which `waits` has no outcome yet. The task goes on without the client."""
 
 
 class Store:
@@ -87,14 +95,16 @@ class Store:
         which a repeated request is applied once: AlreadyDone when it was, Invalid when that cannot be told any more.
         `undo` takes back work on this host that stands or falls with the change: an unknown outcome is waited for then,
         however long the others are away, and nothing is taken back when the daemon ends before. `waits`: it is
-        waited for without one too, since work must follow the change that nobody else would do.
+        waited for without one too, since work must follow the change that nobody else would do. The client does not
+        wait for that (`in_doubt`).
         Raises what the rule raises; Unavailable when there is no quorum or the outcome is unknown."""
-        undo = undo or (Undo() if waits else None)
+        work = partial(self._transact, rule, author, request, transaction)
+        commit = partial(self._commit, undo=undo, waits=waits)
         if transaction is None:
-            return await self._transact(rule, author, request, None, undo)
+            return await work(commit)
         await self._check_new(transaction)
         try:
-            return await self._transact(rule, author, request, transaction, undo)
+            return await work(commit)
         except Unavailable as error:
             # Nothing was changed now, but what was asked before under this id may be in a log, and be committed later.
             raise Unavailable(self._unknown(transaction)) from error
@@ -105,7 +115,7 @@ class Store:
         said = ""
         while True:
             try:
-                return await self.transact(rule, author=author, request=request, waits=True)
+                return await self.transact(rule, author=author, request=request, undo=Undo())
             except Unavailable as error:
                 if self.excluded:
                     raise
@@ -115,14 +125,14 @@ class Store:
             await trio.sleep(_AGAIN)
 
     async def _transact(
-        self, rule: Callable[[Draft], T], author: str, request: str, transaction: str | None, undo: Undo | None
+        self, rule: Callable[[Draft], T], author: str, request: str, transaction: str | None, commit: _Commit
     ) -> T:
         for attempt in range(_ATTEMPTS):
             draft, answer = await self._draft(rule)
             if draft.is_empty:
                 return answer
             id = transaction and _attempt_id(transaction, attempt)
-            outcome = await self._commit(draft.transaction(author, request, self.member, id), undo)
+            outcome = await commit(draft.transaction(author, request, self.member, id))
             if isinstance(outcome, Expired) and transaction is not None:
                 raise _forgotten(transaction)
             if not isinstance(outcome, Conflict | Expired):
@@ -175,9 +185,9 @@ class Store:
             raise Unavailable(self.excluded or _UNCONFIRMED)
         return draft, answer
 
-    async def _commit(self, change: Transaction, undo: Undo | None) -> object:
+    async def _commit(self, change: Transaction, undo: Undo | None, waits: bool) -> object:
         try:
-            if undo is None:
+            if undo is None and not waits:
                 return await self.log.commit(change)
             with self._receipts.added(self.log.state, change) as with_receipt:
                 return await self._find_out(with_receipt, undo)
@@ -199,7 +209,7 @@ class Store:
         except LogTooLarge as error:
             raise TooLarge(str(error)) from error
 
-    async def _find_out(self, change: Transaction, undo: Undo) -> Outcome:
+    async def _find_out(self, change: Transaction, undo: Undo | None) -> Outcome:
         """Commits a change, again under its id until its outcome is known. The daemon after this one finds that out as
         well, from the documents and its notes."""
         may_be_logged = False
@@ -208,6 +218,8 @@ class Store:
                 try:
                     outcome = await self.log.commit(change)
                 except OutcomeUnknown:
+                    if undo is None and not may_be_logged:
+                        in_doubt.get()(Unavailable(self._with_missing(_IN_DOUBT)))
                     may_be_logged = True
                 except LogError:
                     if known := self._known(change):
@@ -218,7 +230,8 @@ class Store:
                     return self._known(change) or outcome
                 await trio.sleep(_AGAIN)
         except trio.Cancelled:
-            undo.leave()
+            if undo is not None:
+                undo.leave()
             raise
 
     def _known(self, change: Transaction) -> Outcome | None:
@@ -248,10 +261,12 @@ class Store:
         return f"No quorum: nothing was changed. Start the missing members, or their network: {names}"
 
     def _unknown(self, transaction: str) -> str:
-        words = (
+        return self._with_missing(
             f"outcome unknown, transaction {transaction}: repeat the request with the header "
             f"X-LXD-Node-Transaction: {transaction}"
         )
+
+    def _with_missing(self, words: str) -> str:
         names = self._names(self.log.status().missing)
         return f"{words}. Before that start the missing members, or their network: {names}" if names else words
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.conftest import POOL, PREFIX, PROFILE
-from tests.cluster.test_unknown_outcomes import UNKNOWN, VOLUMES, leading
+from tests.cluster.test_unknown_outcomes import VOLUMES, leading
 from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.images import CONTAINERS
 
@@ -77,13 +77,14 @@ class Scene:
         return f"{CONTAINERS}/{name}"
 
     def late(self, work: Callable[[], object]) -> None:
-        """The first transaction of some work is committed after the time for which one is waited for."""
+        """The first transaction of some work is committed after its client was told that the outcome is unknown."""
         flags = [Path(f"{member.directory}.slow") for member in self._others]
-        with ThreadPoolExecutor() as threads:
-            for flag in flags:
-                flag.touch()
-            threads.submit(work)
-            time.sleep(UNKNOWN)
+        for flag in flags:
+            flag.touch()
+        try:
+            with pytest.raises(ApiError, match="outcome unknown"):
+                work()
+        finally:
             for flag in flags:
                 flag.unlink()
         self._commit_all()
@@ -172,7 +173,7 @@ def test_a_refused_update_is_taken_back_and_its_container_can_be_ended_before(sc
 def test_a_refused_update_that_is_committed_late_is_taken_back(scene: Scene) -> None:
     path = scene.create("doubted")
     scene.late(partial(scene.member.patch, path, _REFUSED))
-    assert "user.refused" not in scene.member.get(path)["config"]
+    within(10, "it is taken back", lambda: "user.refused" not in scene.member.get(path)["config"])
 
 
 def test_a_container_keeps_a_root_disk_when_the_profile_to_go_back_to_was_deleted(scene: Scene) -> None:
@@ -207,9 +208,9 @@ _KINDS = {"container": "create container", "volume": "create volume", "snapshot"
 def test_what_is_reserved_late_is_made(scene: Scene, kind: str) -> None:
     url, body = _kind(scene, kind, "reserved")
     scene.late(partial(scene.member.post, f"{url}?target={scene.member.name}", body))
-    assert "reserved" in _names(scene, url)
+    within(10, "it is made", lambda: "reserved" in _names(scene, url))
     if kind == "container":  # One that is being made is listed, too.
-        scene.member.patch(f"{url}/reserved", {"description": "it is whole"})
+        within(10, "it is whole", lambda: scene.member.patch(f"{url}/reserved", {"description": "whole"}) or True)
 
 
 @pytest.mark.parametrize("kind", _KINDS)
@@ -240,5 +241,5 @@ def test_what_a_pool_stood_on_goes_when_its_deletion_is_committed_late(scene: Sc
     headers = {"X-LXD-Node-Transaction": member.get("/internal/transaction")}
     delete = partial(member.ask, "DELETE", "/1.0/storage-pools/late", None, headers)
     scene.late(delete)
-    assert "what it stood on is removed: late" in member.output()
+    within(10, "it goes", lambda: "what it stood on is removed: late" in member.output())
     delete()
