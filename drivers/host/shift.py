@@ -7,7 +7,7 @@ import errno
 import os
 import stat
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from lxdnode.drivers.host.idmap import IdMap, holds, translate
@@ -17,6 +17,7 @@ _ACLS = ("system.posix_acl_access", "system.posix_acl_default")
 _ENTRY = struct.Struct("<HHI")  # tag, rights, id
 _USER, _GROUP = 2, 8
 _CAPABILITIES = "security.capability"
+_WITH_IDS = (*_ACLS, _CAPABILITIES)
 _REVISION, _TWO, _THREE = 0xFF000000, 0x02000000, 0x03000000
 _WITHOUT_ROOT = 20
 """Bytes of capabilities that count below the host's root user; those of another one have its id behind them."""
@@ -77,19 +78,31 @@ def _set_mode(name: str, directory: int, mode: int) -> None:
 
 def _shifted_attributes(path: str, old: IdMap, new: IdMap) -> dict[str, bytes]:
     """The attributes of a file that hold ids, or go with a change of its owner, as they are by another map."""
-    try:
-        names = os.listxattr(path, follow_symlinks=False)
-    except OSError as error:
-        if error.errno == errno.EOPNOTSUPP:
-            return {}
-        raise
-    if not names:
-        return {}
-    found = {name: os.getxattr(path, name, follow_symlinks=False) for name in names if name in _ACLS}
-    kept = {name: acl[:4] + b"".join(_entries(acl[4:], old, new)) for name, acl in found.items()}
-    if _CAPABILITIES in names:
-        kept[_CAPABILITIES] = _capabilities(os.getxattr(path, _CAPABILITIES, follow_symlinks=False), old, new)
+    found = {name: value for name in _names(path) if (value := _read(path, name))}
+    kept = {name: acl[:4] + b"".join(_entries(acl[4:], old, new)) for name, acl in found.items() if name in _ACLS}
+    if _CAPABILITIES in found:
+        kept[_CAPABILITIES] = _capabilities(found[_CAPABILITIES], old, new)
     return kept
+
+
+def _names(path: str) -> Sequence[str]:
+    """Those with ids that a file may have. Its owner can give it more attributes than the kernel lists."""
+    try:
+        return [name for name in os.listxattr(path, follow_symlinks=False) if name in _WITH_IDS]
+    except OSError as error:
+        if error.errno in (errno.E2BIG, errno.EOPNOTSUPP):
+            return _WITH_IDS
+        raise
+
+
+def _read(path: str, name: str) -> bytes:
+    """Empty for an attribute that is not there, or means nothing: older kernels let anybody set empty capabilities."""
+    try:
+        return os.getxattr(path, name, follow_symlinks=False)
+    except OSError as error:
+        if error.errno in (errno.ENODATA, errno.EOPNOTSUPP, errno.EINVAL):
+            return b""
+        raise
 
 
 def _entries(acl: bytes, old: IdMap, new: IdMap) -> Iterator[bytes]:

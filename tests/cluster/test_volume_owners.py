@@ -190,3 +190,29 @@ def test_a_shift_that_was_cut_short_is_finished(server: Daemon, launch: Launch, 
     assert server.get(f"{URL}/vol")["config"]["volatile.idmap.last"] == "[]"
     server.put("/1.0/containers/one/state", {"action": "start"})
     assert run(server, "one", "stat -c %u /srv/a /srv/b") == "0\n0\n"
+
+
+@pytest.fixture
+def on_btrfs(server: Daemon, launch: Launch) -> Iterator[tuple[Path, dict[str, str]]]:
+    """A volume `fast/vol` that the stopped container `one` has had, with a file `a/b/f` of user 7; and its disk."""
+    server.lxc("storage", "create", "fast", "btrfs", "size=512MiB")
+    server.lxc("storage", "volume", "create", "fast", "vol")
+    disk = DISK | {"pool": "fast"}
+    run(server, launch("one", data=disk), "mkdir -p /srv/a/b; touch /srv/a/odd /srv/a/b/f; chown 7 /srv/a/b/f")
+    server.lxc("stop", "--force", "one")
+    yield server.mounted / "storage-pools/fast/custom/default_vol", disk
+    server.lxc("delete", "--force", "one", "other", check=False)
+    for volume in ("vol", "copied"):
+        server.lxc("storage", "volume", "delete", "fast", volume, check=False)
+    server.lxc("storage", "delete", "fast")
+
+
+@pytest.mark.slow
+def test_a_file_with_too_many_attributes_keeps_nobody_from_its_volume(
+    server: Daemon, launch: Launch, on_btrfs: tuple[Path, dict[str, str]]
+) -> None:
+    """Any account in a container can give its file more than the kernel lists. No container got the volume any more."""
+    files, disk = on_btrfs
+    for number in range(300):
+        os.setxattr(files / "a/odd", f"user.{number:0240}", b"")
+    assert run(server, launch("other", OTHER, data=disk), "stat -c %u /srv/a/odd /srv/a/b/f") == "0\n7\n"

@@ -1,5 +1,6 @@
 """Owners of whole trees, where the kernel maps them by the mount and where files must be changed."""
 
+import errno
 import os
 import stat
 from pathlib import Path
@@ -112,3 +113,15 @@ def test_the_kernel_is_asked_whether_it_can_map_owners(tmp_path: Path) -> None:
     assert can_map(tmp_path)
     with unmappable(tmp_path) as mounted:
         assert not can_map(mounted)
+
+
+def test_capabilities_that_cannot_be_read_hold_nothing_up(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Older kernels let any account give its file empty ones, and then answer so."""
+
+    def refuse(*arguments: object, **options: object) -> bytes:
+        raise OSError(errno.EINVAL, "Invalid argument")
+
+    run("setcap", "cap_net_raw+ep", str(tree / "su"))
+    monkeypatch.setattr(os, "getxattr", refuse)
+    shift(tree, (), Range(500_000, 65_536).whole())
+    assert owners(tree)["su"] == (500_000, 500_000, 0o4755)
