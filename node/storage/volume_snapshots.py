@@ -60,13 +60,22 @@ class VolumeSnapshots:
 
     @asynccontextmanager
     async def held(self, id: str, work: str, *, whole: bool = True) -> AsyncIterator[tuple[Driver, Volume]]:
-        """Holds a volume of this member for a block. A restore that was broken off is finished first, if the work needs
-        the volume `whole`."""
+        """Holds a volume of this member for a block. If the work needs it `whole`, a restore that was broken off is
+        finished first, and a shift of its owners that has failed is a NodeError."""
         await self._node.until_ready()
         async with self._node.locks.hold(id, work):
             if whole:
                 await self._finish_restore(id, self._author)
+                self._check_owners(id)
             yield self._find(id)
+
+    def _check_owners(self, id: str) -> None:
+        """Only the note knows that the files are not as the document says, and no copy would have it."""
+        if id in self._node.notes.names(SHIFTS):
+            raise NodeError(
+                f"The owners of the files in volume '{self._find(id)[1].name}' are half changed: start a container "
+                "with it, which finishes that, or restore a snapshot"
+            )
 
     def _find(self, id: str) -> tuple[Driver, Volume]:
         pool, volume = volume_rules.locate(self._node.store.view(), id)

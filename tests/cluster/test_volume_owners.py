@@ -2,6 +2,7 @@
 
 import json
 import os
+import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -216,3 +217,22 @@ def test_a_file_with_too_many_attributes_keeps_nobody_from_its_volume(
     for number in range(300):
         os.setxattr(files / "a/odd", f"user.{number:0240}", b"")
     assert run(server, launch("other", OTHER, data=disk), "stat -c %u /srv/a/odd /srv/a/b/f") == "0\n7\n"
+
+
+@pytest.mark.slow
+def test_nothing_is_made_of_a_volume_whose_shift_has_failed(
+    server: Daemon, launch: Launch, on_btrfs: tuple[Path, dict[str, str]]
+) -> None:
+    """Snapshots and copies had half of their owners wrong for good, and so had a volume that was moved."""
+    (files, disk), url = on_btrfs, "/1.0/storage-pools/fast/volumes/custom"
+    copy = {"name": "copied", "source": {"type": "copy", "name": "vol", "pool": "fast"}}
+    subprocess.run(["chattr", "+i", files / "a/odd"], check=True)
+    with pytest.raises(ApiError, match="cannot be changed"):
+        launch("other", OTHER, data=disk)
+    subprocess.run(["chattr", "-i", files / "a/odd"], check=True)
+    for path, body in (("", copy), ("/vol/snapshots", {"name": "s"}), ("/vol", {"name": "moved", "pool": "default"})):
+        with pytest.raises(ApiError, match="are half changed"):
+            server.post(url + path, body)
+    server.lxc("start", "one")
+    server.post(url, copy)
+    assert (files.with_name("default_copied") / "a/b/f").stat().st_uid == files.stat().st_uid + 7
