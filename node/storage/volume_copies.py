@@ -128,6 +128,8 @@ class VolumeCopies:
         known, asked = keys.known_volume_keys(driver, config), target.volume.config
         wanted = {key: value for key, value in asked.items() if key in known or config.get(key) != value}
         whole = filled(snapshot_rules.with_maps(keys.fitting_volume_keys(driver, config) | wanted, config))
+        if origin.is_mapped and target.volume.prefix:  # One of an earlier version is so without the key.
+            whole.setdefault(keys.SHIFTED, "true")
         volume_rules.check_not_shrunk(origin, whole)
         volume = msgspec.structs.replace(target.volume, config=whole, content_type=origin.content_type)
         return replace(target, volume=volume)

@@ -139,6 +139,8 @@ def test_a_volume_of_an_earlier_version_keeps_its_place_and_is_shared(server: Da
     assert (file.parent.name, file.stat().st_uid) == ("early", 1000)
     assert run(server, launch("other", OTHER, data=disk), "stat -c %u /srv/f") == "1000\n"
     server.lxc("delete", "--force", "one", "other")
+    server.lxc("storage", "volume", "copy", "default/early", "default/later")
+    assert server.get(f"{USUAL}/later")["config"]["security.shifted"] == "true"
     server.post(f"{USUAL}/early", {"name": "default_taken"})
     with pytest.raises(ApiError, match='Volume "default_taken" lies where "taken" would'):
         server.post(USUAL, {"name": "taken"})

@@ -153,6 +153,7 @@ class VolumeOwners:
             for id in sorted(self._volumes(disks)):
                 async with self._node.locks.hold(f"owners:{id}", "use"):
                     volume, path = self._find(id)
+                    volume_rules.check_mountable(volume)
                     is_mapped = volume.is_mapped and await trio.to_thread.run_sync(can_map, path)
                     await self._fit(container, id, () if is_mapped else idmap)
                     self._starting.append((container, id))
