@@ -3,7 +3,7 @@
 Owns which survivor may do so, and what the documents of the new epoch say; `raft/recovery.py` makes its files. The
 store before is kept beside the new one, so that nothing is lost by a mistake."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NoReturn
@@ -11,6 +11,7 @@ from typing import NoReturn
 import msgspec
 import trio
 
+from lxdnode.node.cluster import unfinished
 from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.sessions import KEPT, Session, Sessions
 from lxdnode.node.containers.records import CONTAINERS
@@ -112,7 +113,7 @@ class Recovery:
         survivors = [(others[number], standing) for number, standing in standings.items() if standing is not None]
         self._check_best(survivors)
         contents = await trio.to_thread.run_sync(recovery.read, node.directory / "raft")
-        session = await self._begin(contents, contents.identity.epoch + 1)
+        session = await self._begin(contents, contents.identity.epoch + 1, self._survive)
         if self._sign_of_life({}) or node.log.position() != contents.position:
             # Until the new store takes its place, this member votes and acknowledges in the old one.
             await self._sessions.discard(session)
@@ -198,13 +199,13 @@ class Recovery:
                 f"The backup knows no member with the number of this one ({node.member}): restore it on another"
             )
         contents = replace(contents, identity=msgspec.structs.replace(contents.identity, member=node.member))
-        session = await self._begin(contents, max(own.epoch, contents.identity.epoch) + 1)
+        session = await self._begin(contents, max(own.epoch, contents.identity.epoch) + 1, self._go_back)
         return await self._adopt(session, contents, [])
 
-    async def _begin(self, contents: Contents, epoch: int) -> Session:
-        """Begins the new epoch, beside this member's store."""
+    async def _begin(self, contents: Contents, epoch: int, rule: Callable[[Draft], None]) -> Session:
+        """Begins the new epoch with what a rule writes, beside this member's store."""
         draft = Draft(contents.state)
-        self._survive(draft)
+        rule(draft)
         change = draft.transaction("recovery", f"epoch {epoch}", self._node.member)
         return await self._sessions.begin(lambda target: recovery.renew(target, contents, epoch, change))
 
@@ -224,6 +225,16 @@ class Recovery:
         assert own is not None, "a store knows whose it is"
         self._nouns.remove_others(draft, own.number)
         draft.put(MEMBERS, str(own.number), msgspec.structs.replace(own, phase="member", voter=True))
+
+    def _go_back(self, draft: Draft) -> None:
+        """Makes the documents of a backup fit this server as it is now. It may have lost its keys with its store, and a
+        backup has that of the cluster only once it was replaced."""
+        node = self._node
+        self._survive(draft)
+        unfinished.drop(draft, node.member)
+        rules.take_key(draft, node.member, node.own)
+        if rules.is_clustered(draft) and rules.shown_pair(draft) is None:
+            rules.show(draft, node.shown)
 
 
 def _read(backup: bytes) -> Contents:

@@ -1,0 +1,149 @@
+"""Backups of the store that were written in the middle of some work, or are restored on a server without its store."""
+
+import shutil
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import POOL, PREFIX
+from tests.cluster.test_recovery import ROOT_ALONE
+from tests.harness.daemons import Cluster, Daemon, within
+
+pytestmark = pytest.mark.slow
+
+_WAITING = """
+import os, trio
+from lxdnode.drivers.storage.registry import find
+from lxdnode.node import cli
+def held(step):
+    async def late(*arguments, **more):
+        flag = os.environ["LXD_DIR"] + ".hold"
+        while os.path.exists(flag):
+            open(flag + "s", "w").close()
+            await trio.sleep(0.05)
+        return await step(*arguments, **more)
+    return late
+driver = find("dir")
+driver._make, driver._remove = held(driver._make), held(driver._remove)
+cli.main()
+"""
+_POOLS, _CONTAINERS = "/1.0/storage-pools", "/1.0/containers"
+_VOLUMES = f"{_POOLS}/default/volumes/custom"
+_EMPTY = {"name": "work", "source": {"type": "none"}}
+
+
+@pytest.fixture
+def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
+    """A cluster of one whose work on pools can be held up, and a server that could join it."""
+    made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "s")
+    made[1].program = [sys.executable, "-c", _WAITING]
+    try:
+        made.start()[1].found(storage_pools=[POOL], profiles=[ROOT_ALONE])
+        yield made
+    finally:
+        made.stop()
+
+
+@contextmanager
+def _restored(server: Daemon, method: str, path: str, body: object = None) -> Iterator[None]:
+    """Writes a backup in the middle of a request. The block follows that request. Then the backup is restored, and the
+    daemon started again."""
+    flag, waits = Path(f"{server.directory}.hold"), Path(f"{server.directory}.holds")
+    flag.touch()
+    with ThreadPoolExecutor() as threads:
+        answer = threads.submit(server.ask, method, path, body)
+        try:
+            within(10, "it waits", waits.exists)
+            backup = server.request("GET", "/internal/cluster/backup")[2]
+        finally:
+            flag.unlink()
+        answer.result()
+    yield
+    server.post("/internal/cluster/restore", backup)
+    server.end()
+    server.start().wait_ready()
+
+
+def _write(server: Daemon, volume: str) -> Path:
+    data = server.directory / "storage-pools" / volume / "data"
+    data.write_text("precious")
+    return data
+
+
+def _adopt(server: Daemon, data: Path) -> None:
+    server.command("adopt", "--yes")
+    assert data.read_text() == "precious"
+
+
+def test_a_volume_that_was_being_made_keeps_its_data(two: Cluster) -> None:
+    with _restored(two[1], "POST", _VOLUMES, {"name": "work"}):
+        data = _write(two[1], "default/custom/default_work")
+    _adopt(two[1], data)
+    assert two[1].get(f"{_VOLUMES}/work")
+
+
+def test_a_snapshot_that_was_being_made_keeps_its_data(two: Cluster) -> None:
+    two[1].post(_CONTAINERS, _EMPTY)
+    _write(two[1], "default/containers/work/rootfs")
+    with _restored(two[1], "POST", f"{_CONTAINERS}/work/snapshots", {"name": "first"}):
+        (data,) = two[1].directory.glob("storage-pools/default/*/work/first/rootfs/data")
+    _adopt(two[1], data)
+    assert two[1].get(f"{_CONTAINERS}/work/snapshots/first")
+
+
+def test_a_snapshot_of_a_volume_that_was_being_made_keeps_its_data(two: Cluster) -> None:
+    two[1].post(_VOLUMES, {"name": "work"})
+    _write(two[1], "default/custom/default_work")
+    with _restored(two[1], "POST", f"{_VOLUMES}/work/snapshots", {"name": "first"}):
+        (data,) = two[1].directory.glob("storage-pools/default/custom?*/*/data")
+    _adopt(two[1], data)
+    assert two[1].get(f"{_VOLUMES}/work/snapshots/first")
+
+
+def test_a_container_with_the_name_of_one_that_was_being_deleted_keeps_its_data(two: Cluster) -> None:
+    two[1].post(_CONTAINERS, _EMPTY)
+    with _restored(two[1], "DELETE", f"{_CONTAINERS}/work"):
+        two[1].post(_CONTAINERS, _EMPTY)
+        data = _write(two[1], "default/containers/work/rootfs")
+    _adopt(two[1], data)
+    assert two[1].get(f"{_CONTAINERS}/work")
+
+
+def test_a_pool_with_the_name_of_one_that_was_being_deleted_keeps_its_data(two: Cluster) -> None:
+    pool = {"name": "other", "driver": "dir"}
+    two[1].post(_POOLS, pool)
+    with _restored(two[1], "DELETE", f"{_POOLS}/other"):
+        two[1].post(_POOLS, pool)
+        two[1].post(f"{_POOLS}/other/volumes/custom", {"name": "work"})
+        data = _write(two[1], "other/custom/default_work")
+    assert data.read_text() == "precious"
+
+
+def test_a_container_that_was_moving_is_not_busy_for_ever(two: Cluster) -> None:
+    two[1].post(_POOLS, {"name": "other", "driver": "dir"})
+    two[1].post(_CONTAINERS, _EMPTY)
+    with _restored(two[1], "POST", f"{_CONTAINERS}/work", {"name": "work", "migration": True, "pool": "other"}):
+        pass
+    two[1].delete(f"{_CONTAINERS}/work")
+
+
+def test_a_cluster_that_is_restored_without_its_store_keeps_a_certificate_and_can_be_joined(two: Cluster) -> None:
+    """The backup has no key of a cluster that never replaced it, and the start on a new store removes the file."""
+    first = two[1]
+    backup = first.request("GET", "/internal/cluster/backup")[2]
+    first.end()
+    shutil.rmtree(first.directory / "raft")
+    for lost in ("server.crt", "server.key"):
+        (first.directory / lost).unlink()
+    first.start().wait_ready()
+    shown = first.get("/1.0")["environment"]["certificate"]
+    first.post("/internal/cluster/restore", backup)
+    within(10, "it has a key of its own", lambda: (first.directory / "server.crt").read_text() != shown)
+    first.end()
+    first.start().wait_ready()
+    assert first.get("/1.0")["environment"]["certificate"] == shown
+    two.join(two[2])
