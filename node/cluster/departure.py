@@ -16,7 +16,7 @@ from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.members import rules
 from lxdnode.node.node import Node
 from lxdnode.node.server.endpoints import Endpoints
-from lxdnode.node.store.documents import Draft
+from lxdnode.node.store.documents import Draft, View
 from lxdnode.node.wire import keypair
 from lxdnode.raft import recovery
 from lxdnode.raft.log import Log
@@ -100,6 +100,7 @@ class Departure:
         rules.stand_alone(draft, node.member)
         change = draft.transaction("leave", "leave the cluster", node.member)
         fresh = await self._sessions.begin(lambda target: recovery.renew(target, contents, epoch, change))
+        self._nouns.containers.keep_unknown(View(fresh.log.state))
         await self._sessions.adopt(fresh)
         self._sessions.keep(f"{KEPT}{epoch}")
         self._become(fresh.log, node.member)

@@ -19,7 +19,7 @@ from tests.cluster.test_logins import ask, cookie
 from tests.harness import maas
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.deaths import ROOT as SOURCES
-from tests.harness.deaths import doom, order, take_death
+from tests.harness.deaths import doom, is_dead, order, take_death
 
 pytestmark = pytest.mark.slow
 
@@ -148,6 +148,28 @@ def test_data_that_nobody_knows_are_kept_when_their_member_leaves(three: Cluster
     three[1].delete("/1.0/cluster/members/m3")
     within(10, "it says so", lambda: f"kept=['{lost.parent}']" in three[3].output())
     assert lost.is_dir()
+
+
+def test_who_leaves_keeps_what_a_lost_member_was_moving_to_it(three: Cluster) -> None:
+    """Its copy is the only one."""
+    source = "node/containers/moves/receiving.py"
+    lines = (SOURCES / source).read_text().splitlines()
+    last = max(number for number, line in enumerate(lines, 1) if "await self._take_over(id, request)" in line)
+    three[1].post("/1.0/containers?target=m2", {"name": "precious", "source": {"type": "none"}})
+    three[3].end()
+    doom(three[3], [source])
+    three[3].start().wait_ready()
+    order(three[3], f"{source}:{last}")
+    three[2].request("POST", "/1.0/containers/precious?target=m3", {"name": "precious", "migration": True})
+    within(20, "it has all but the last word", lambda: is_dead(three[3]))
+    three[2].kill()
+    within(10, "a majority is missing", lambda: three[1].get("/internal/cluster/status")["missing"])
+    three[1].command("cluster", "recover", "--yes")
+    three[3].start()
+    within(20, "it says what it keeps", lambda: "goes on without" in three[3].output() or "kept=" in three[3].output())
+    three[3].command("cluster", "leave")
+    three[3].wait_ready().command("adopt", "--yes")
+    assert three[3].get("/1.0/containers") == ["/1.0/containers/precious"]
 
 
 def test_a_member_does_not_leave_unless_it_is_removed(three: Cluster) -> None:
