@@ -25,6 +25,7 @@ from lxdnode.node.store.documents import Draft, View
 from lxdnode.raft import recovery
 from lxdnode.raft.framing import Damaged
 from lxdnode.raft.recovery import Contents, Position
+from lxdnode.raft.state import State
 
 WATCH = 4.0
 """Seconds for which the others are asked, again and again: longer than a living majority is without a leader."""
@@ -199,7 +200,9 @@ class Recovery:
                 f"The backup knows no member with the number of this one ({node.member}): restore it on another"
             )
         contents = replace(contents, identity=msgspec.structs.replace(contents.identity, member=node.member))
-        session = await self._begin(contents, max(own.epoch, contents.identity.epoch) + 1, self._go_back)
+        present = node.store.view() if contents.identity.cluster == own.cluster else View(State())
+        epoch = max(own.epoch, contents.identity.epoch) + 1
+        session = await self._begin(contents, epoch, lambda draft: self._go_back(draft, present))
         return await self._adopt(session, contents, [])
 
     async def _begin(self, contents: Contents, epoch: int, rule: Callable[[Draft], None]) -> Session:
@@ -226,11 +229,17 @@ class Recovery:
         self._nouns.remove_others(draft, own.number)
         draft.put(MEMBERS, str(own.number), msgspec.structs.replace(own, phase="member", voter=True))
 
-    def _go_back(self, draft: Draft) -> None:
+    def _go_back(self, draft: Draft, present: View) -> None:
         """Makes the documents of a backup fit this server as it is now. It may have lost its keys with its store, and a
-        backup has that of the cluster only once it was replaced."""
+        backup has that of the cluster only once it was replaced.
+
+        The other members of the `present` are written as removed ones. Nobody would tell those whom the backup does not
+        know of the new epoch, and a majority of them would go on beside it."""
         node = self._node
         self._survive(draft)
+        for id, other in present.all(MEMBERS):
+            if other.number != node.member:
+                draft.put(MEMBERS, id, msgspec.structs.replace(other, phase="removed", voter=False))
         unfinished.drop(draft, node.member)
         rules.take_key(draft, node.member, node.own)
         if rules.is_clustered(draft) and rules.shown_pair(draft) is None:

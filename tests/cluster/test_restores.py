@@ -11,7 +11,7 @@ import pytest
 
 from tests.cluster.conftest import POOL, PREFIX
 from tests.cluster.test_recovery import ROOT_ALONE
-from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
 
@@ -147,3 +147,20 @@ def test_a_cluster_that_is_restored_without_its_store_keeps_a_certificate_and_ca
     first.start().wait_ready()
     assert first.get("/1.0")["environment"]["certificate"] == shown
     two.join(two[2])
+
+
+def test_who_has_joined_since_the_backup_does_not_go_on_as_a_second_cluster(directory: Path) -> None:
+    made = Cluster(directory / "since", 3, PREFIX + "s")
+    try:
+        first, *later = made.start().members
+        first.found(storage_pools=[POOL])
+        backup = first.request("GET", "/internal/cluster/backup")[2]
+        for member in later:
+            made.join(member)
+        within(15, "three vote", lambda: len(first.get("/internal/cluster/status")["raft"]["voters"]) == 3)
+        first.post("/internal/cluster/restore", backup)
+        within(10, "it is told", lambda: b"goes on without" in later[0].request("GET", "/1.0/cluster/members/m2")[2])
+        with pytest.raises(ApiError, match="goes on without this server"):
+            later[0].post(_POOLS, {"name": "other", "driver": "dir"})
+    finally:
+        made.stop()
