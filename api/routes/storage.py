@@ -82,6 +82,8 @@ async def delete_pool(call: Call) -> Response:
         await call.parts.storage.await_removed(id)
         await call.parts.storage.shared.remove(record)
 
+    await call.view()
+    await call.parts.storage.check_known(name)
     await call.node.operations.carry_out(delete)
     return empty()
 

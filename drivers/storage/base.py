@@ -159,6 +159,13 @@ class Driver(ABC):
         snapshots and images while they are `mounted`."""
         return self.mount_point / volume.path
 
+    def found(self) -> Iterator[Volume]:
+        """The volumes that have a path here, but those of images."""
+        for kind in (Kind.CONTAINER, Kind.CUSTOM, Kind.SNAPSHOT, Kind.CUSTOM_SNAPSHOT):
+            folder = self.mount_point / DIRECTORIES[kind][0]
+            for path in sorted(folder.glob("*/*" if kind is Kind.SNAPSHOT else "*")):
+                yield Volume(kind, str(path.relative_to(folder)))
+
     def place(self, volume: Volume) -> str:
         """Where a person finds the data of a volume, mounted or not."""
         return str(self.path(volume))

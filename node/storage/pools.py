@@ -4,8 +4,10 @@ Owns which driver holds which pool, and the links from the state directory into 
 them (`storage.py` and `volumes.py` do)."""
 
 from collections.abc import Iterable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
+
+import structlog
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Driver
@@ -16,6 +18,7 @@ from lxdnode.node.node import Node
 from lxdnode.node.storage.records import NOUN, POOLS, Pool
 from lxdnode.node.store.documents import View
 
+logger = structlog.get_logger(__name__)
 CONTAINERS = "containers"
 
 
@@ -41,10 +44,21 @@ class Pools(Keeper[Pool]):
         # One that was never made may lie over somebody's data: those stay. A shared one goes once (`shared.py`).
         pool = self.driver_of(record)
         async with self.held(record.name):
-            if record.part(self._node.member).state == "created" and not pool.is_shared:
+            is_own = record.part(self._node.member).state == "created" and not pool.is_shared
+            if is_own and not await self._has_unknown(record):
                 await pool.delete()
             else:
                 await pool.unmount()
+
+    async def _has_unknown(self, record: Pool) -> bool:
+        """Whether a pool that nobody uses by the documents has volumes all the same. Then it stays on the disk."""
+        pool = self.driver_of(record)
+        if not pool.is_mounted:
+            with suppress(DriverError):  # It is half removed.
+                await pool.mount()
+        if found := [str(volume) for volume in pool.found()]:
+            logger.warning("a storage pool stays on the disk: it has unknown data", pool=record.name, volumes=found)
+        return bool(found)
 
     def held(self, name: str) -> AbstractAsyncContextManager[None]:
         """Keeps a pool from being mounted or unmounted during a block. It is for work in the background, of which a

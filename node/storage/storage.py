@@ -5,18 +5,22 @@ Owns what is made of which volume; refuses to decide what is allowed (`rules.py`
 
 import os
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+import trio
+
 from lxdnode.drivers.host.idmap import IdMap, to_host
 from lxdnode.drivers.images.unpack import unpack
-from lxdnode.drivers.storage.base import DIRECTORIES, ImageContent, Kind, Still, Volume, pool_opened, root_of
+from lxdnode.drivers.storage.base import POOLS as POOLS_FOLDER
+from lxdnode.drivers.storage.base import ImageContent, Kind, Still, Volume, pool_opened, root_of
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers.records import Container
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES
+from lxdnode.node.members.rules import name_of
 from lxdnode.node.migration.messages import Subvolume
 from lxdnode.node.migration.session import Sink
 from lxdnode.node.node import Node
@@ -24,7 +28,7 @@ from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.storage import volume_rules
 from lxdnode.node.storage.fullness import Fullness
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import POOLS, VOLUMES, Pool, on_host
+from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, on_host
 from lxdnode.node.storage.shared import Shared
 from lxdnode.node.storage.snapshots import Snapshots, volumes_of
 from lxdnode.node.storage.strangers import Fill, Look, admit
@@ -35,6 +39,8 @@ from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.documents import Draft, View
 
 _MODE = 0o711
+_ASK_LIMIT = 2.0
+"""Seconds in which another member is to say what unknown data it has."""
 
 
 class Unpacked:
@@ -142,12 +148,28 @@ class Storage(Pools):
             if pool.part(self._node.member).state != "created":
                 continue
             mine = self._known(view, pool_id, pool)
-            for kind in (Kind.CONTAINER, Kind.CUSTOM, Kind.SNAPSHOT, Kind.CUSTOM_SNAPSHOT):
-                depth = "*/*" if kind is Kind.SNAPSHOT else "*"
-                folder = self.driver_of(pool).mount_point / DIRECTORIES[kind][0]
-                there = (Volume(kind, str(path.relative_to(folder))) for path in sorted(folder.glob(depth)))
-                found += [(pool.name, volume) for volume in there if volume not in mine]
+            found += [(pool.name, volume) for volume in self.driver_of(pool).found() if volume not in mine]
         return found
+
+    async def check_known(self, pool: str) -> None:
+        """Invalid when a member has unknown volumes in a pool that is to be deleted. One that does not tell keeps its
+        part on the disk. Nothing is asked about a shared pool, whose driver keeps them."""
+        view, me = self._node.store.view(), self._node.member
+        if view.find(KIND, pool) is None or self.shared.has(pool):
+            return
+        for number in sorted(self._node.members.reachable() | {me}):
+            paths = self.unknown_paths(view) if number == me else await self._unknown_of(number)
+            if found := [path for path in paths if f"/{POOLS_FOLDER}/{pool}/" in path]:
+                raise Invalid(
+                    f'storage pool "{pool}" has data that no document knows on {name_of(view, number)}: '
+                    f'{", ".join(found)}. Run "lxd-node adopt" or "lxd-node forget" there'
+                )
+
+    async def _unknown_of(self, number: int) -> list[str]:
+        with trio.move_on_after(_ASK_LIMIT), suppress(NodeError):
+            answer = await self._node.peers.request(number, "GET", "/internal/cluster/status")
+            return list(answer.metadata()["unknown"])
+        return []
 
     async def find_unknown(self, view: View) -> list[tuple[str, Volume]]:
         """As `unknown`, with those in shared pools that no member has in use."""

@@ -12,7 +12,7 @@ import msgspec
 from lxdnode.drivers.storage.base import Driver, ImageContent, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.undo import Undo
-from lxdnode.node.errors import NotFound
+from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.members.rules import find_member
 from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
@@ -88,6 +88,7 @@ class Volumes:
             volume_rules.confirm(draft, pool_id, id)
             also(draft, id)
 
+        await self._check_free(driver, fresh)
         pool_id, id = await self._node.store.transact(reserve, author=author, request=request, waits=True)
         async with self._node.locks.hold(id, "create"), Undo() as undo:
             undo.add(f"forget volume {volume.name}", self._node.arrears.do, self._forget, pool_id, id, author)
@@ -95,6 +96,14 @@ class Volumes:
             undo.add(f"delete volume {volume.name}", driver.delete_volume, on_host(fresh))
             await apply_size(driver, fresh)  # A copy has the limit of its source.
             await self._write(author, request, confirm, undo)
+
+    async def _check_free(self, driver: Driver, fresh: Volume) -> None:
+        """NodeError when data that no document knows lie where a custom volume is to be. They would be removed with a
+        volume that stays pending."""
+        if fresh.kind == "custom" and await driver.has_volume(on_host(fresh)):
+            self._dry_run(lambda draft: volume_rules.reserve(draft, *draft.named(POOLS, driver.pool), fresh))
+            place = driver.place(on_host(fresh))
+            raise NodeError(f'{place} exists already; it is not taken over as "{fresh.name}": see lxd-node adopt')
 
     async def change(
         self, pool: str, id: str, content: Callable[[Volume], tuple[str, Mapping[str, str]]], author: str

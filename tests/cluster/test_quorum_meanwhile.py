@@ -235,6 +235,17 @@ def test_what_is_deleted_frees_its_name(scene: Scene, kind: str, fault: str) -> 
     within(15, "its name is free", lambda: create() or True)
 
 
+def test_no_volume_is_reserved_where_unknown_data_lie(scene: Scene) -> None:
+    """A daemon that finds it pending would remove them."""
+    member = scene.member
+    (folder := member.mounted / "storage-pools/default/custom/default_unknown").mkdir(parents=True)
+    before = member.get("/internal/cluster/digest")["index"]
+    with pytest.raises(ApiError, match="exists already; it is not taken over"):
+        member.post(VOLUMES, {"name": "unknown"})
+    assert member.get("/internal/cluster/digest")["index"] == before
+    folder.rmdir()
+
+
 def test_what_a_pool_stood_on_goes_when_its_deletion_is_committed_late(scene: Scene) -> None:
     member = scene.member
     member.post("/1.0/storage-pools", POOL | {"name": "late"})

@@ -138,7 +138,7 @@ def test_a_pool_that_a_profile_names_stays(server: Daemon) -> None:
 
 def test_data_that_no_document_speaks_of_is_listed_and_kept(server: Daemon) -> None:
     server.post(f"{POOLS}/default/volumes/custom", {"name": "known"})
-    stray = server.directory / "storage-pools/default/custom/stray"
+    stray = server.directory / "storage-pools/default/custom/default_stray"
     stray.mkdir()
     (stray / "file").write_text("x")
     (server.directory / "images").mkdir(exist_ok=True)
@@ -234,6 +234,35 @@ def test_a_member_that_fails_is_named_and_nothing_stays(cluster: Cluster) -> Non
     (blocked / "file").unlink()
     cluster[1].post(POOLS, {"name": "three", "driver": "dir"})
     cluster[1].delete(f"{POOLS}/three")
+
+
+def _plant(cluster: Cluster, pool: str) -> Path:
+    """Makes a pool, and a volume in it on m3 that no document knows; returns a file in that."""
+    cluster[1].post(POOLS, {"name": pool, "driver": "dir"})
+    file = cluster[3].directory / "storage-pools" / pool / "custom/stray/file"
+    file.parent.mkdir(parents=True)
+    file.touch()
+    return file
+
+
+def test_a_pool_with_unknown_data_is_not_deleted(cluster: Cluster) -> None:
+    file = _plant(cluster, "holds")
+    for asked in (1, 3):
+        with pytest.raises(ApiError, match=r"data that no document knows on m3: .*custom/stray.* forget"):
+            cluster[asked].delete(f"{POOLS}/holds")
+    assert file.exists()
+    cluster[3].command("forget", "--yes")
+    cluster[1].delete(f"{POOLS}/holds")
+    assert not _on(cluster, "holds", 3)
+
+
+def test_a_member_that_was_away_keeps_unknown_data_of_a_pool_that_was_deleted(cluster: Cluster) -> None:
+    file = _plant(cluster, "keeps")
+    cluster[3].kill()
+    within(10, "the others go on", lambda: cluster[1].delete(f"{POOLS}/keeps") or True)
+    cluster[3].start().wait_ready()
+    within(10, "m3 says so", lambda: "a storage pool stays on the disk" in cluster[3].output())
+    assert file.exists()
 
 
 def _on(cluster: Cluster, pool: str, number: int) -> bool:
