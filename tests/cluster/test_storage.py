@@ -251,7 +251,7 @@ def test_a_pool_with_unknown_data_is_not_deleted(cluster: Cluster) -> None:
         with pytest.raises(ApiError, match=r"data that no document knows on m3: .*custom/stray.* forget"):
             cluster[asked].delete(f"{POOLS}/holds")
     assert file.exists()
-    cluster[3].command("forget", "--yes")
+    cluster[3].command("forget", "--yes", "holds/custom/stray")
     cluster[1].delete(f"{POOLS}/holds")
     assert not _on(cluster, "holds", 3)
 
