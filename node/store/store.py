@@ -43,6 +43,7 @@ _UNCONFIRMED = "Nothing was changed: this member cannot ask the others whether i
 _IN_DOUBT = (
     "outcome unknown: no majority has answered in time. This may still be carried out: look before you ask again"
 )
+_OVERTAKEN = "Nothing was changed: other changes were made while this one was in doubt. Look, and ask again"
 
 _WAY_OUT = (
     'Its containers run on. When they are to stay, "lxd-node cluster leave" makes it a server of its own with all that '
@@ -96,7 +97,7 @@ class Store:
         `undo` takes back work on this host that stands or falls with the change: an unknown outcome is waited for then,
         however long the others are away, and nothing is taken back when the daemon ends before. `waits`: it is
         waited for without one too, since work must follow the change that nobody else would do. The client does not
-        wait for that (`in_doubt`).
+        wait for that (`in_doubt`), and the rule does not run again after it: its names may mean other objects by then.
         Raises what the rule raises; Unavailable when there is no quorum or the outcome is unknown."""
         work = partial(self._transact, rule, author, request, transaction)
         commit = partial(self._commit, undo=undo, waits=waits)
@@ -227,7 +228,10 @@ class Store:
                     if not may_be_logged or self.excluded:
                         raise
                 else:
-                    return self._known(change) or outcome
+                    outcome = self._known(change) or outcome
+                    if undo is None and may_be_logged and isinstance(outcome, Conflict | Expired):
+                        raise Unavailable(_OVERTAKEN)
+                    return outcome
                 await trio.sleep(_AGAIN)
         except trio.Cancelled:
             if undo is not None:

@@ -1,0 +1,44 @@
+"""Changes that are in doubt on a leader that is cut off, while the others go on."""
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import POOL, PREFIX
+from tests.cluster.test_quorum_meanwhile import _PROGRAM, Scene
+from tests.harness.daemons import Cluster, within
+
+pytestmark = pytest.mark.slow
+
+_POOLS = "/1.0/storage-pools"
+_OTHER = {"name": "other", "driver": "dir"}
+
+
+@pytest.fixture
+def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
+    """Three members with two pools, whose transactions can be held up."""
+    made = Cluster(directory / tmp_path.name[-8:], 3, PREFIX + "u")
+    for member in made.members:
+        member.program = [sys.executable, "-c", _PROGRAM]
+    try:
+        made.start().form(storage_pools=[POOL])[1].post(_POOLS, _OTHER)
+        yield made
+    finally:
+        made.stop()
+
+
+def test_a_deletion_that_was_in_doubt_spares_the_next_pool_of_that_name(three: Cluster) -> None:
+    member = Scene(three, "").member
+    number, other = three.members.index(member) + 1, next(one for one in three.members if one is not member)
+    flag = Path(f"{member.directory}.hold")
+    with Scene(three, "").held(lambda: member.delete(f"{_POOLS}/other"), "DELETE"):
+        three.switch.cut(number)
+        flag.unlink()
+    within(20, "the others go on", lambda: other.get("/internal/cluster/status")["leader"] not in ("", member.name))
+    within(20, "they delete it", lambda: other.delete(f"{_POOLS}/other") or True)
+    other.post(_POOLS, _OTHER)
+    three.switch.heal(number)
+    within(30, "its work has ended", lambda: any(words in member.output() for words in ("stood on", "was answered")))
+    assert f"{_POOLS}/other" in other.get(_POOLS)
