@@ -168,7 +168,7 @@ class Join:
             # A cluster of an older version has not taken them with the request to join.
             change(draft, accepted.number, self._addresses, "", replace=False)
 
-        await node.store.transact(joined, author=_AUTHOR, request="PUT /1.0/cluster", undo=undo)
+        await node.store.transact(joined, author=_AUTHOR, request="PUT /1.0/cluster", undo=undo, joins=True)
 
     async def _drop(self) -> None:
         """Has the cluster forget the join. Who cannot be told forgets by itself after a minute."""

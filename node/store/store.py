@@ -53,6 +53,7 @@ SUPERSEDED = (
     f"Nothing was changed: the cluster was recovered on another member, and goes on without this server. {_WAY_OUT}"
 )
 REMOVED = f"Nothing was changed: this server was removed from its cluster, and keeps what only it has. {_WAY_OUT}"
+_UNTIL_IT_LEAVES = f"outcome unknown until this server has left its cluster, which goes on without it. {_WAY_OUT}"
 in_doubt: ContextVar[Callable[[Unavailable], None]] = ContextVar("in_doubt", default=lambda error: None)
 """Tells the client of this task that a change which `waits` has no outcome yet. The task goes on without the client."""
 
@@ -89,6 +90,7 @@ class Store:
         transaction: str | None = None,
         undo: Undo | None = None,
         waits: bool = False,
+        joins: bool = False,
     ) -> T:
         """Runs `rule` on a draft of the newest snapshot and commits what it wrote; returns what it returned.
 
@@ -98,9 +100,10 @@ class Store:
         however long the others are away, and nothing is taken back when the daemon ends before. `waits`: it is
         waited for without one too, since work must follow the change that nobody else would do. The client does not
         wait for that (`in_doubt`), and the rule does not run again after it: its names may mean other objects by then.
+        `joins`: this server throws the log away when it is excluded. Any other keeps it, and `undo` waits for that.
         Raises what the rule raises; Unavailable when there is no quorum or the outcome is unknown."""
         work = partial(self._transact, rule, author, request, transaction)
-        commit = partial(self._commit, undo=undo, waits=waits)
+        commit = partial(self._commit, undo=undo, waits=waits, joins=joins)
         if transaction is None:
             return await work(commit)
         await self._check_new(transaction)
@@ -186,12 +189,12 @@ class Store:
             raise Unavailable(self.excluded or _UNCONFIRMED)
         return draft, answer
 
-    async def _commit(self, change: Transaction, undo: Undo | None, waits: bool) -> object:
+    async def _commit(self, change: Transaction, undo: Undo | None, waits: bool, joins: bool) -> object:
         try:
             if undo is None and not waits:
                 return await self.log.commit(change)
             with self._receipts.added(self.log.state, change) as with_receipt:
-                return await self._find_out(with_receipt, undo)
+                return await self._find_out(with_receipt, undo, joins)
         except NotProposed as error:
             raise Unavailable(self._no_quorum(error)) from error
         except DiskFull as error:
@@ -210,10 +213,10 @@ class Store:
         except LogTooLarge as error:
             raise TooLarge(str(error)) from error
 
-    async def _find_out(self, change: Transaction, undo: Undo | None) -> Outcome:
+    async def _find_out(self, change: Transaction, undo: Undo | None, joins: bool) -> Outcome:
         """Commits a change, again under its id until its outcome is known. The daemon after this one finds that out as
         well, from the documents and its notes."""
-        may_be_logged = False
+        may_be_logged = is_told = False
         try:
             while True:
                 try:
@@ -225,8 +228,11 @@ class Store:
                 except LogError:
                     if known := self._known(change):
                         return known
-                    if not may_be_logged or self.excluded:
+                    if not may_be_logged or (self.excluded and (undo is None or joins)):
                         raise
+                    if self.excluded and not is_told:  # Who leaves takes its whole log along: that decides.
+                        is_told = True
+                        in_doubt.get()(Unavailable(_UNTIL_IT_LEAVES))
                 else:
                     outcome = self._known(change) or outcome
                     if undo is None and may_be_logged and isinstance(outcome, Conflict | Expired):

@@ -1,6 +1,7 @@
 """Changes that are in doubt on a leader that is cut off, while the others go on."""
 
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import pytest
 
 from tests.cluster.conftest import POOL, PREFIX
 from tests.cluster.test_quorum_meanwhile import _PROGRAM, Scene
+from tests.cluster.test_unknown_outcomes import UNKNOWN, VOLUMES
 from tests.harness.daemons import Cluster, within
 
 pytestmark = pytest.mark.slow
@@ -42,3 +44,24 @@ def test_a_deletion_that_was_in_doubt_spares_the_next_pool_of_that_name(three: C
     three.switch.heal(number)
     within(30, "its work has ended", lambda: any(words in member.output() for words in ("stood on", "was answered")))
     assert f"{_POOLS}/other" in other.get(_POOLS)
+
+
+def test_who_leaves_keeps_a_volume_whose_move_was_in_doubt(three: Cluster) -> None:
+    """Its own log has the change that gives up the original."""
+    scene = Scene(three, "")
+    member = scene.member
+    number, other = three.members.index(member) + 1, next(one for one in three.members if one is not member)
+    member.post(VOLUMES, {"name": "work"})
+    (member.directory / "storage-pools/default/custom/default_work/data").write_text("precious")
+    move = {"name": "work", "pool": "other"}
+    with scene.held(lambda: member.request("POST", f"{VOLUMES}/work", move), "create volume", "create volume"):
+        three.switch.cut(number)
+    time.sleep(UNKNOWN)
+    within(30, "it is removed", lambda: other.delete(f"/1.0/cluster/members/{member.name}?force=1") or True)
+    three.switch.heal(number)
+    within(30, "it knows", lambda: member.get("/internal/cluster/status")["excluded"])
+    time.sleep(2)
+    member.command("cluster", "leave")
+    within(10, "the move has ended", lambda: not member.get(VOLUMES))
+    assert (member.directory / "storage-pools/other/custom/default_work/data").read_text() == "precious"
+    assert member.get(f"{_POOLS}/other/volumes/custom/work")
