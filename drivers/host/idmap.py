@@ -9,7 +9,8 @@ import ctypes
 import fcntl
 import os
 import subprocess
-from collections.abc import Iterable, Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -139,16 +140,36 @@ def _find(entries: IdMap, number: int, kind: str, outward: bool) -> int | None:
     return found if found is not None and 0 <= found <= _LARGEST else None
 
 
-def translate(old: IdMap, new: IdMap, uid: int, gid: int) -> tuple[int, int]:
-    """The host's ids by another map. -1, which `chown` leaves as it is, for those that one of the maps does not hold:
-    so they are the same again when the first map is back (LXD's way)."""
-    return _translate(old, new, uid, "Isuid"), _translate(old, new, gid, "Isgid")
+Translate = Callable[[int, int], tuple[int, int]]
 
 
-def _translate(old: IdMap, new: IdMap, number: int, kind: str) -> int:
-    inside = _find(old, number, kind, False)
-    found = None if inside is None else _find(new, inside, kind, True)
-    return -1 if found is None else found
+def translator(old: IdMap, new: IdMap) -> Translate:
+    """What gives the host's user and group by another map. -1, which `chown` leaves as it is, for those that one of the
+    maps does not hold: so they are the same again when the first map is back (LXD's way)."""
+
+    def of(kind: str) -> Callable[[int], int]:
+        inward, outward = _finder(old, kind, False), _finder(new, kind, True)
+
+        def translate(number: int) -> int:
+            found = None if (inside := inward(number)) is None else outward(inside)
+            return -1 if found is None else found
+
+        return translate
+
+    user, group = of("Isuid"), of("Isgid")
+    return lambda uid, gid: (user(uid), group(gid))
+
+
+def _finder(entries: IdMap, kind: str, outward: bool) -> Callable[[int], int | None]:
+    """`_find` for many ids: it asks one entry only. Another server may send hundreds, and as many ids in each ACL."""
+    by_base = {one.Nsid if outward else one.Hostid: one for one in reversed(entries) if getattr(one, kind)}
+    bases = sorted(by_base)
+
+    def find(number: int) -> int | None:
+        place = bisect_right(bases, number)
+        return _find((by_base[bases[place - 1]],) if place else entries[:1], number, kind, outward)
+
+    return find
 
 
 def is_same(one: IdMap, other: IdMap) -> bool:

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from lxdnode.drivers.host.idmap import IdMap, holds, translate
+from lxdnode.drivers.host.idmap import IdMap, Translate, holds, translator
 from lxdnode.drivers.host.walk import upwards
 
 _ACLS = ("system.posix_acl_access", "system.posix_acl_default")
@@ -29,6 +29,7 @@ def shift(root: Path, old: IdMap, new: IdMap, *, resumed: bool = False) -> None:
     `resumed`: it was begun before and broken off. Then one of the maps must be the empty one: what was done is told by
     its ids. The file at which it broke off may lack its capabilities, or have ACLs with the ids of before."""
     linked: set[tuple[int, int]] = set()
+    translate = translator(old, new)
     for name, directory in _below(root):
         found = os.stat(name, dir_fd=directory, follow_symlinks=False)
         if found.st_nlink > 1 and not stat.S_ISDIR(found.st_mode):
@@ -36,7 +37,7 @@ def shift(root: Path, old: IdMap, new: IdMap, *, resumed: bool = False) -> None:
                 continue
             linked.add((found.st_dev, found.st_ino))
         if not resumed or not _is_done(found.st_uid, old, new):
-            _move(name, directory, found, old, new)
+            _move(name, directory, found, translate)
 
 
 def _below(root: Path) -> Iterator[tuple[str, int]]:
@@ -55,11 +56,11 @@ def _is_done(uid: int, old: IdMap, new: IdMap) -> bool:
     return holds(new, uid) if new else not holds(old, uid)
 
 
-def _move(name: str, directory: int, found: os.stat_result, old: IdMap, new: IdMap) -> None:
+def _move(name: str, directory: int, found: os.stat_result, translate: Translate) -> None:
     """No link is followed: another file may take the name meanwhile."""
     path = f"/proc/self/fd/{directory}/{name}"
-    attributes = {} if stat.S_ISLNK(found.st_mode) else _shifted_attributes(path, old, new)
-    os.chown(name, *translate(old, new, found.st_uid, found.st_gid), dir_fd=directory, follow_symlinks=False)
+    attributes = {} if stat.S_ISLNK(found.st_mode) else _shifted_attributes(path, translate)
+    os.chown(name, *translate(found.st_uid, found.st_gid), dir_fd=directory, follow_symlinks=False)
     if found.st_mode & (stat.S_ISUID | stat.S_ISGID) and stat.S_ISREG(found.st_mode):
         _set_mode(name, directory, stat.S_IMODE(found.st_mode))
     for attribute, value in attributes.items():
@@ -76,12 +77,12 @@ def _set_mode(name: str, directory: int, mode: int) -> None:
         os.close(file)
 
 
-def _shifted_attributes(path: str, old: IdMap, new: IdMap) -> dict[str, bytes]:
+def _shifted_attributes(path: str, translate: Translate) -> dict[str, bytes]:
     """The attributes of a file that hold ids, or go with a change of its owner, as they are by another map."""
     found = {name: value for name in _names(path) if (value := _read(path, name))}
-    kept = {name: acl[:4] + b"".join(_entries(acl[4:], old, new)) for name, acl in found.items() if name in _ACLS}
+    kept = {name: acl[:4] + b"".join(_entries(acl[4:], translate)) for name, acl in found.items() if name in _ACLS}
     if _CAPABILITIES in found:
-        kept[_CAPABILITIES] = _capabilities(found[_CAPABILITIES], old, new)
+        kept[_CAPABILITIES] = _capabilities(found[_CAPABILITIES], translate)
     return kept
 
 
@@ -105,19 +106,19 @@ def _read(path: str, name: str) -> bytes:
         raise
 
 
-def _entries(acl: bytes, old: IdMap, new: IdMap) -> Iterator[bytes]:
+def _entries(acl: bytes, translate: Translate) -> Iterator[bytes]:
     for tag, rights, id in _ENTRY.iter_unpack(acl):
         if tag in (_USER, _GROUP):
-            by_map = translate(old, new, id, id)[tag == _GROUP]
+            by_map = translate(id, id)[tag == _GROUP]
             id = id if by_map == -1 else by_map
         yield _ENTRY.pack(tag, rights, id)
 
 
-def _capabilities(value: bytes, old: IdMap, new: IdMap) -> bytes:
+def _capabilities(value: bytes, translate: Translate) -> bytes:
     """The host's root user has no id in them, which is the older form."""
     (head,) = struct.unpack_from("<I", value)
     root = struct.unpack_from("<I", value, _WITHOUT_ROOT)[0] if head & _REVISION == _THREE else 0
-    by_map = translate(old, new, root, root)[0]
+    by_map = translate(root, root)[0]
     root = root if by_map == -1 else by_map
     head = head & ~_REVISION | (_THREE if root else _TWO)
     return struct.pack("<I", head) + value[4:_WITHOUT_ROOT] + (struct.pack("<I", root) if root else b"")

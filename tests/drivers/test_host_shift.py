@@ -3,11 +3,13 @@
 import errno
 import os
 import stat
+import struct
+import time
 from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.host.idmap import Range, can_map
+from lxdnode.drivers.host.idmap import Entry, Range, can_map
 from lxdnode.drivers.host.shift import shift
 from tests.harness.namespaces import run
 from tests.harness.overlays import unmappable
@@ -125,3 +127,20 @@ def test_capabilities_that_cannot_be_read_hold_nothing_up(tree: Path, monkeypatc
     monkeypatch.setattr(os, "getxattr", refuse)
     shift(tree, (), Range(500_000, 65_536).whole())
     assert owners(tree)["su"] == (500_000, 500_000, 0o4755)
+
+
+def test_a_long_map_does_not_multiply_the_work_for_long_acls(tmp_path: Path) -> None:
+    """Another server chooses both. An empty file took a quarter of a second, and a daemon that starts waits for all."""
+    long = tuple(Entry(True, True, Hostid=1000 + 2 * number, Nsid=number, Maprange=1) for number in range(680))
+
+    def acl(users: range) -> bytes:
+        entries = [(1, 2**32 - 1), *((2, user) for user in users), *((tag, 2**32 - 1) for tag in (4, 16, 32))]
+        return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", tag, 7, id) for tag, id in entries)
+
+    for number in range(20):
+        (tmp_path / str(number)).touch()
+        os.setxattr(tmp_path / str(number), "system.posix_acl_access", acl(range(1560, 2360, 2)))
+    before = time.process_time()
+    shift(tmp_path, long, ())
+    assert time.process_time() - before < 0.3
+    assert os.getxattr(tmp_path / "0", "system.posix_acl_access") == acl(range(280, 680))
