@@ -43,7 +43,7 @@ def shift(root: Path, old: IdMap, new: IdMap, *, resumed: bool = False) -> None:
 def _below(root: Path) -> Iterator[tuple[str, int]]:
     """(name, descriptor of its directory) of everything, the root last."""
     for found in upwards(root):
-        for name in (*found.directories, *found.others):
+        for name in found.names():
             yield name, found.descriptor
     parent = os.open(root.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

@@ -18,7 +18,11 @@ class Directory:
 
     descriptor: int
     directories: list[str]
-    others: list[str]
+
+    def names(self) -> Iterator[str]:
+        """Of all that is in it, one at a time: a container can make more links than the host has memory for."""
+        with os.scandir(self.descriptor) as entries:
+            yield from (entry.name for entry in entries)
 
 
 def upwards(root: Path) -> Iterator[Directory]:
@@ -33,7 +37,7 @@ def upwards(root: Path) -> Iterator[Directory]:
                     here = below
                     way.append(_Level.of(here))
                 continue
-            yield Directory(here, way[-1].directories, way[-1].others)
+            yield Directory(here, way[-1].directories)
             way.pop()
             if way:
                 above = os.open("..", _DIRECTORY, dir_fd=here)
@@ -57,16 +61,13 @@ def _enter(name: str, directory: int) -> int | None:
 class _Level:
     identity: tuple[int, int]
     directories: list[str]
-    others: list[str]
     left: list[str]
 
     @classmethod
     def of(cls, descriptor: int) -> "_Level":
         with os.scandir(descriptor) as entries:
-            found = [(entry.name, entry.is_dir(follow_symlinks=False)) for entry in entries]
-        directories = [name for name, is_directory in found if is_directory]
-        others = [name for name, is_directory in found if not is_directory]
-        return cls(_identity(descriptor), directories, others, list(directories))
+            directories = [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
+        return cls(_identity(descriptor), directories, list(directories))
 
     def check(self, descriptor: int, root: Path) -> None:
         """OSError when the way up leads elsewhere: somebody has moved the directory that was below."""

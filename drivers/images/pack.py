@@ -6,7 +6,8 @@ them; refuses to change any file, and to hash or to keep what comes out."""
 import os
 import subprocess
 import tempfile
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
+from itertools import chain
 from pathlib import Path
 
 import trio
@@ -77,12 +78,8 @@ def _owners(root: Path) -> tuple[set[int], set[int]]:
     """All users and groups that own something below `root`."""
     users, groups = set(), set()
     for directory in upwards(root):
-        names = (*directory.directories, *directory.others)
-        found = [os.fstat(directory.descriptor), *_statuses(directory.descriptor, names)]
-        users |= {status.st_uid for status in found}
-        groups |= {status.st_gid for status in found}
+        for name in chain(["."], directory.names()):
+            status = os.stat(name, dir_fd=directory.descriptor, follow_symlinks=False)
+            users.add(status.st_uid)
+            groups.add(status.st_gid)
     return users, groups
-
-
-def _statuses(directory: int, names: Iterable[str]) -> Iterable[os.stat_result]:
-    return (os.stat(name, dir_fd=directory, follow_symlinks=False) for name in names)

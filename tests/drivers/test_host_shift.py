@@ -5,6 +5,7 @@ import os
 import stat
 import struct
 import time
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -144,3 +145,17 @@ def test_a_long_map_does_not_multiply_the_work_for_long_acls(tmp_path: Path) -> 
     shift(tmp_path, long, ())
     assert time.process_time() - before < 0.3
     assert os.getxattr(tmp_path / "0", "system.posix_acl_access") == acl(range(280, 680))
+
+
+def test_the_names_of_many_files_are_not_kept_in_memory(tmp_path: Path) -> None:
+    """Each link took a kilobyte of the daemon's, also at each of its starts while the shift was unfinished."""
+    (tmp_path / "file").touch()
+    for number in range(5000):
+        os.link(tmp_path / "file", tmp_path / f"\U0001f600{number:0250}")
+    tracemalloc.start()
+    try:
+        shift(tmp_path, (), Range(500_000, 65_536).whole())
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+    assert (tmp_path / "file").stat().st_uid == 500_000
