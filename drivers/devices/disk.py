@@ -7,8 +7,10 @@ from lxdnode.drivers.config import Key, boolean, is_true, parse_integer, parse_s
 from lxdnode.drivers.devices.device import Device, DeviceType, Part, Plug
 from lxdnode.drivers.devices.unix import permit
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.host import idmap
 from lxdnode.drivers.runtime import mounts
 from lxdnode.drivers.runtime.configure import Mount
+from lxdnode.drivers.storage.btrfs.subvolumes import is_subvolume
 
 _PROPAGATION = ("private", "shared", "slave", "unbindable", "rprivate", "rshared", "rslave", "runbindable")
 _RECURSIVE = "The recursive option is only supported for additional bind-mounted paths."
@@ -69,6 +71,9 @@ def _start(plug: Plug) -> list[Part]:
     recursive, read_only = is_true(disk.get("recursive")), is_true(disk.get("readonly"))
     if source.is_block_device():
         source = _mount_block(plug, source)
+    elif _reaches_others(plug):
+        idmap.mount(source, plug.keep("disk"), idmap.UNCHANGED, read_only)
+        source = plug.keep("disk")
     elif plug.idmap and (read_only or (source.is_dir() and not recursive and not plug.path)):
         mounts.hold(source, plug.keep("disk"), recursive, read_only)
         source = plug.keep("disk")
@@ -81,6 +86,14 @@ def _start(plug: Plug) -> list[Part]:
         *(["idmap=container"] if plug.shifted and plug.path else []),
     )
     return [*_nodes(source), Mount(source, disk["path"], options)]
+
+
+def _reaches_others(plug: Plug) -> bool:
+    """Whether a plain mount of a volume would let the container remove subvolumes of other volumes by their numbers,
+    once the pool has `user_subvol_rm_allowed`. btrfs refuses that to a mount with mapped owners."""
+    if not plug.idmap or plug.path is None or plug.shifted:
+        return False
+    return is_subvolume(plug.path) and idmap.can_map(plug.path)
 
 
 def _nodes(source: Path) -> list[Part]:

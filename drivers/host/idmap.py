@@ -120,6 +120,8 @@ def holds(entries: IdMap, uid: int) -> bool:
 _NOBODY = 65534
 _LARGEST = 2**32 - 2
 """The kernel's largest id: one more means "no id", and changes no owner."""
+UNCHANGED: IdMap = (Entry(True, True, 0, 0, _LARGEST + 1),)
+"""The map of a mount that shows all owners as they are, and counts as one with mapped owners all the same."""
 
 
 def _shift(entries: IdMap, number: int, kind: str, outward: bool) -> int:

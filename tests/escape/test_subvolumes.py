@@ -1,0 +1,66 @@
+"""Root inside a container with a custom volume on btrfs, whose own calls it may make."""
+
+import struct
+import subprocess
+from collections.abc import Iterator
+
+import pytest
+
+from lxdnode.drivers.storage.btrfs import subvolumes
+from tests.escape.conftest import Guest
+
+pytestmark = pytest.mark.slow
+
+DISK = {"type": "disk", "pool": "fast", "source": "own", "path": "/srv"}
+CREATE, DESTROY, SET_FLAGS = 0x5000940E, 0x5000943F, 0x4008941A
+BY_NUMBER, READ_ONLY = 16, 2
+_CALL = "import fcntl, os, sys; fcntl.ioctl(os.open('.', 0), int(sys.argv[1]), bytearray(sys.stdin.buffer.read()))"
+
+
+@pytest.fixture
+def other(guest: Guest, fingerprint: str) -> Iterator[Guest]:
+    """A second container, and the volumes `own` and `theirs` in a pool with the mount option that LXD has."""
+    server = guest.server
+    server.lxc("storage", "create", "fast", "btrfs", "size=512MiB", "btrfs.mount_options=user_subvol_rm_allowed")
+    for name in ("own", "theirs"):
+        server.lxc("storage", "volume", "create", "fast", name)
+    server.lxc("init", fingerprint, "other")
+    yield Guest(server, "other")
+    server.lxc("delete", "--force", guest.name, "other")
+    for name in ("own", "theirs"):
+        server.lxc("storage", "volume", "delete", "fast", name)
+    server.lxc("storage", "delete", "fast")
+
+
+def call(guest: Guest, request: int, arguments: bytes) -> str:
+    """What goes wrong when root of a container asks something of btrfs at its /srv."""
+    pid = guest.server.get(f"{guest.url}/state")["pid"]
+    inside = ["nsenter", "-t", str(pid), "--user", f"--wd=/proc/{pid}/root/srv"]
+    argv = [*inside, "/usr/bin/python3", "-I", "-c", _CALL, str(request)]
+    return subprocess.run(argv, input=arguments, capture_output=True, timeout=30, check=False).stderr.decode()
+
+
+@pytest.mark.parametrize("is_hot", [False, True])
+def test_no_subvolume_of_another_volume_is_removed_by_its_number(guest: Guest, other: Guest, is_hot: bool) -> None:
+    other.plug(data=DISK | {"source": "theirs"})
+    other.power("start")
+    assert call(other, CREATE, struct.pack("q4088s", 0, b"db")) == ""
+    assert other.run("echo kept >/srv/db/file") == (0, "")
+    number = subvolumes.identify(guest.server.mounted / "storage-pools/fast/custom/default_theirs/db").number
+    if is_hot:
+        guest.power("start")
+    guest.plug(data=DISK)
+    if not is_hot:
+        guest.power("start")
+    refusal = call(guest, DESTROY, struct.pack("qQQ32xQ4032x", 0, 0, BY_NUMBER, number))
+    assert other.run("cat /srv/db/file") == (0, "kept\n")
+    assert "not supported" in refusal
+    assert guest.run("touch /srv/f; chown 7:8 /srv/f; stat -c %u:%g /srv /srv/f") == (0, "0:0\n7:8\n")
+
+
+def test_a_volume_that_is_given_read_only_stays_so(guest: Guest, other: Guest) -> None:
+    guest.plug(data=DISK | {"readonly": "true"})
+    guest.power("start")
+    guest.plug(hot=DISK | {"readonly": "true", "source": "theirs", "path": "/mnt"})
+    for path in ("/srv", "/mnt"):
+        assert "Read-only file system" in guest.run(f"mount -o remount,bind,rw {path}; touch {path}/f")[1]
