@@ -58,6 +58,17 @@ def test_no_subvolume_of_another_volume_is_removed_by_its_number(guest: Guest, o
     assert guest.run("touch /srv/f; chown 7:8 /srv/f; stat -c %u:%g /srv /srv/f") == (0, "0:0\n7:8\n")
 
 
+def test_a_volume_that_was_made_read_only_is_kept_from_nobody(guest: Guest, other: Guest) -> None:
+    """Its shift failed for ever: no container started with it, and it was not copied."""
+    guest.plug(data=DISK)
+    guest.power("start")
+    assert call(guest, SET_FLAGS, struct.pack("Q", READ_ONLY)) == ""
+    guest.power("stop")
+    other.server.patch(other.url, {"config": {"security.idmap.isolated": "true"}, "devices": {"data": DISK}})
+    other.power("start")
+    assert other.run("stat -c %u /srv") == (0, "0\n")
+
+
 def test_a_volume_that_is_given_read_only_stays_so(guest: Guest, other: Guest) -> None:
     guest.plug(data=DISK | {"readonly": "true"})
     guest.power("start")

@@ -120,17 +120,24 @@ def numbers(path: Path) -> list[int]:
 
 
 def read_only(path: Path) -> list[int]:
-    """As `numbers`, for those that are read-only."""
+    """As `numbers`, for those that are read-only. The directory itself may be one: its owner can make it so."""
     with failing(f"The btrfs subvolumes in {path} cannot be read"), opened(path) as top:
-        return [number for number, one in _each(top, subvolumes.inside(top)) if subvolumes.is_read_only(one)]
+        return [number for number, one in _each(top, _with_own(path, top)) if subvolumes.is_read_only(one)]
 
 
 def set_read_only(path: Path, wanted: Collection[int], value: bool) -> None:
-    """Sets the flag of those subvolumes in a directory that have one of these numbers. DriverError."""
+    """Sets the flag of those subvolumes in a directory, and of itself, that have one of these numbers. DriverError."""
     if chosen := set(wanted):
         with failing(f"The btrfs subvolumes in {path} cannot be changed"), opened(path) as top:
-            for _number, subvolume in _each(top, chosen.intersection(subvolumes.inside(top))):
+            for _number, subvolume in _each(top, chosen.intersection(_with_own(path, top))):
                 subvolumes.set_read_only(subvolume, value)
+
+
+def _with_own(path: Path, top: int) -> Iterator[int]:
+    if subvolumes.is_subvolume(path):
+        with suppress(DriverError):  # Other file systems have directories with that inode number too.
+            yield subvolumes.identify(path).number
+    yield from subvolumes.inside(top)
 
 
 def _each(top: int, wanted: Iterable[int]) -> Iterator[tuple[int, int]]:
