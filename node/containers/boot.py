@@ -33,8 +33,12 @@ class Boot:
     async def start_due(self, chosen: Callable[[str], bool]) -> None:
         """Starts what is to start with the daemon, in order; a failure is logged and the next one goes on."""
         own, view = self._containers, self._node.store.view()
-        mine = [expand(view, id) for id, one in view.all(CONTAINERS) if one.member == self._node.member and chosen(id)]
-        due = [one for one in mine if own.runner.live(one.id) is None and _starts_with_daemon(one)]
+        mine = [id for id, one in view.all(CONTAINERS) if one.member == self._node.member and chosen(id)]
+        due = [
+            one
+            for one in map(own.runner.reports.as_reported, mine)
+            if own.runner.live(one.id) is None and _starts_with_daemon(one)
+        ]
         for one in sorted(due, key=lambda one: (-_number(one, "boot.autostart.priority"), one.name)):
             ended = trio.Event()
             own.runner.look_after(self._start, one, ended)

@@ -342,6 +342,7 @@ async def test_a_member_that_breaks_in_the_middle_of_an_upload_is_named(tmp_path
 async def test_a_member_that_is_not_heard_any_more_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "AWAY", 0.3)
     async with cluster(tmp_path, 2, ROUTES) as (a, b):
+        monkeypatch.setattr(a.node.log, "liveness", dict)
         b.node.sinking = trio.Event()  # type: ignore[attr-defined]
         with trio.fail_after(5):
             answer = await a.ask("POST", "/box/sink", b"x")

@@ -12,7 +12,7 @@ import structlog
 import trio
 
 from lxdnode.node.containers import rules
-from lxdnode.node.containers.records import CONTAINERS, STOPPED
+from lxdnode.node.containers.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.members.callers import asking
 from lxdnode.node.node import Node
@@ -178,6 +178,13 @@ class Reports:
     def waiting(self, id: str) -> Report | None:
         """What the documents do not say yet of a container."""
         return self._missing.get(id)
+
+    def as_reported(self, id: str) -> Expanded:
+        """A container as the documents will have it after the report that waits, if one does. NotFound."""
+        draft = Draft(self._node.log.state)
+        if report := self._missing.get(id):
+            report.write(draft, id)
+        return expand(draft, id)
 
     def missing(self) -> dict[str, str]:
         """How the containers are of which the documents do not say it yet, by id."""
