@@ -227,17 +227,14 @@ class Store:
                     may_be_logged = True
                 except LogError:
                     if known := self._known(change):
-                        return known
+                        return _unless_overtaken(known, undo is None and may_be_logged)
                     if not may_be_logged or (self.excluded and (undo is None or joins)):
                         raise
                     if self.excluded and not is_told:  # Who leaves takes its whole log along: that decides.
                         is_told = True
                         in_doubt.get()(Unavailable(_UNTIL_IT_LEAVES))
                 else:
-                    outcome = self._known(change) or outcome
-                    if undo is None and may_be_logged and isinstance(outcome, Conflict | Expired):
-                        raise Unavailable(_OVERTAKEN)
-                    return outcome
+                    return _unless_overtaken(self._known(change) or outcome, undo is None and may_be_logged)
                 await trio.sleep(_AGAIN)
         except trio.Cancelled:
             if undo is not None:
@@ -284,6 +281,13 @@ class Store:
         known = dict(self.view().all(MEMBERS))
         members = [known[str(number)] for number in numbers if str(number) in known]
         return ", ".join(f"{member.name} ({member.address})" for member in members)
+
+
+def _unless_overtaken(outcome: Outcome, is_given_up: bool) -> Outcome:
+    """Unavailable for a change that was not made, and whose client has stopped waiting: its rule must not run again."""
+    if is_given_up and isinstance(outcome, Conflict | Expired):
+        raise Unavailable(_OVERTAKEN)
+    return outcome
 
 
 def _attempt_id(transaction: str, attempt: int) -> str:

@@ -202,3 +202,26 @@ async def test_work_for_a_change_that_was_refused_is_taken_back(store: Store, mo
     monkeypatch.setattr(store.log, "commit", refuse)
     with pytest.raises(Unavailable, match="No quorum"):
         await _work(store)
+
+
+async def test_a_change_that_was_in_doubt_ends_at_a_conflict_also_when_the_leader_is_gone_again(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = store.log.commit
+
+    async def late(transaction: Transaction, timeout: float = 5.0) -> Outcome:
+        monkeypatch.setattr(store.log, "commit", commit)
+        await _raise(store)
+        await commit(transaction, timeout)
+        monkeypatch.setattr(store.log, "commit", refuse_once)
+        raise OutcomeUnknown(transaction.id)
+
+    async def refuse_once(transaction: Transaction, timeout: float = 5.0) -> Outcome:
+        monkeypatch.setattr(store.log, "commit", commit)
+        raise NotProposed((), "there is no leader")
+
+    await _raise(store)
+    monkeypatch.setattr(store.log, "commit", late)
+    with pytest.raises(Unavailable, match="in doubt"):
+        await store.transact(lambda draft: draft.delete(PROFILES, "counter"), author="", request="", waits=True)
+    assert _count(store.view().get(PROFILES, "counter")) == 2
