@@ -25,6 +25,8 @@ from lxdnode.node.storage.volume_snapshots import is_being_restored
 from lxdnode.node.store.documents import Draft
 
 logger = structlog.get_logger(__name__)
+_PLACE = "ceph.osd.pool_name"
+"""The key that names what a pool stands on."""
 _AT_A_TIME = 8
 """How many volumes are brought into use together: each waits for others most of the time."""
 
@@ -62,17 +64,24 @@ class Shared:
 
     async def _remove_unknown(self, pool: Pool, config: dict[str, str]) -> None:
         """It stays when the pool may still come to be, once there is a quorum again: whoever asks anew finds it."""
-        if await self._node.store.barrier() is not None:
-            logger.warning(
-                "what a storage pool stands on stays: the cluster cannot say whether it is needed", pool=pool.name
-            )
-        elif self._node.store.view().find(KIND, pool.name) is None:
+        if await self._is_unneeded(pool.name, config):
             await find(pool.driver)(self._node.directory, pool.name, config).delete()
 
     async def remove(self, pool: Pool) -> None:
-        """Removes what a pool stood on that the members have taken out of use."""
-        if find(pool.driver).is_shared:
+        """Removes what a pool stood on that the members have taken out of use. It stays when another pool has its
+        name or its place by now: a member that was cut off hears late that its deletion was committed."""
+        if find(pool.driver).is_shared and await self._is_unneeded(pool.name, pool.config):
             await self._pools.driver_of(pool).delete()
+
+    async def _is_unneeded(self, name: str, config: Mapping[str, str]) -> bool:
+        """Whether the cluster confirms that no pool has this name, or stands on the same."""
+        if await self._node.store.barrier() is not None:
+            logger.warning(
+                "what a storage pool stands on stays: the cluster cannot say whether it is needed", pool=name
+            )
+            return False
+        pools = (pool for _id, pool in self._node.store.view().all(POOLS) if pool.phase != "deleting")
+        return not any(pool.name == name or pool.config.get(_PLACE) == config.get(_PLACE, name) for pool in pools)
 
     async def bring(self, pool: Pool) -> None:
         """Brings this member's volumes of a pool into use. One that cannot be leaves the others of use."""

@@ -93,3 +93,20 @@ async def test_nothing_is_removed_in_the_background_while_volumes_are_brought_in
     await trio.lowlevel.checkpoint()
     async with pools.held(POOL.name):
         assert done == ["brought"]
+
+
+@pytest.mark.parametrize(("name", "place", "gone"), [("p", "p", []), ("p", "q", []), ("q", "p", []), ("q", "q", ["p"])])
+async def test_a_deletion_that_ends_late_spares_what_the_next_pool_stands_on(
+    tmp_path: Path, nursery: trio.Nursery, removed: list[str], name: str, place: str, gone: list[str]
+) -> None:
+    """Its member was cut off before it heard that the deletion is committed, and the others have made a pool since."""
+    cluster = Cluster(tmp_path, nursery)
+    await cluster.found(1)
+    assert cluster.leader is not None
+    node: Any = SimpleNamespace(store=Store(cluster.leader, 1), member=1, directory=tmp_path)
+    old, new = (
+        Pool(name=one, driver="ceph", config={"ceph.osd.pool_name": osd}) for one, osd in (("p", "p"), (name, place))
+    )
+    await node.store.transact(lambda draft: rules.begin(draft, new, 1), author="test", request="create")
+    await Shared(node, Pools(node)).remove(old)
+    assert removed == gone
