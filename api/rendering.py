@@ -30,10 +30,11 @@ _Key = tuple[int, ...]
 @dataclass(frozen=True)
 class Seen:
     """What a member knows that no document says. `members`: the numbers of those that answer. `states`: how containers
-    of its own are that could not be reported yet, by id."""
+    of its own are that could not be reported yet, by id; `stored`: whether their processes are."""
 
     members: Collection[int]
     states: Mapping[str, str]
+    stored: Mapping[str, bool]
 
     def state(self, view: View, id: str) -> str:
         """How a container is. Of a member that is away nobody knows that: Error."""
@@ -84,7 +85,7 @@ def _key(view: View, id: str, seen: Seen) -> _Key:
     profiles = (view.revision(PROFILES, profile) for profile in container.profiles)
     member = view.revision(MEMBERS, str(container.member))
     own = (view.revision(CONTAINERS, id), view.revision(STATUS, id), member)
-    return (*own, STATUS_CODES[seen.state(view, id)], *profiles)
+    return (*own, STATUS_CODES[seen.state(view, id)], seen.stored.get(id, -1), *profiles)
 
 
 def show(view: View, found: Expanded, seen: Seen) -> Container:
@@ -96,7 +97,7 @@ def show(view: View, found: Expanded, seen: Seen) -> Container:
         devices=container.devices,
         ephemeral=container.ephemeral,
         profiles=found.profiles,
-        stateful=status.stateful,
+        stateful=seen.stored.get(found.id, status.stateful),
         description=container.description,
         created_at=moment(container.created_at),
         expanded_config=found.config,

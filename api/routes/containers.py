@@ -360,7 +360,8 @@ async def find_here(call: Call) -> Expanded:
 
 
 def _seen(call: Call, members: Iterable[int]) -> Seen:
-    return Seen({call.node.member, *members}, call.parts.containers.runner.reports.missing())
+    reports = call.parts.containers.runner.reports
+    return Seen({call.node.member, *members}, reports.missing(), reports.stored())
 
 
 def quoted_url(name: str) -> str:

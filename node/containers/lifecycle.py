@@ -196,7 +196,7 @@ class Lifecycle:
         if not stateful:
             await self.runner.start(id)
             return
-        if not self._get(id).status.stateful:
+        if not self.runner.reports.as_reported(id).status.stateful:
             raise NodeError("Container has no existing state to restore.")
         checkpoints.require("Failed to restore container state.")
         await self.runner.start(id, event="", stateful=True)

@@ -189,3 +189,7 @@ class Reports:
     def missing(self) -> dict[str, str]:
         """How the containers are of which the documents do not say it yet, by id."""
         return {id: self._state(id) for id in self._missing}
+
+    def stored(self) -> dict[str, bool]:
+        """Whether the processes of containers are stored, where a report that waits says so, by id."""
+        return {id: report.stateful for id, report in self._missing.items() if report.stateful is not None}

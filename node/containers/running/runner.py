@@ -119,7 +119,7 @@ class Runner(LiveContainers):
         paths, rootfs = self.paths(found.name), self.rootfs(found)
         idmapped, disk_map = await self.owners.prepare(found, rootfs)
         if not stateful:
-            await trio.to_thread.run_sync(starting.apply_templates, found, rootfs, disk_map)
+            await trio.to_thread.run_sync(starting.apply_templates, self.reports.as_reported(id), rootfs, disk_map)
         chosen = self._resources.balance({id: found.config.get("limits.cpu", "")})
         async with self.volume_owners.fitted(id, found.devices.values(), found.idmap), Undo() as undo:
             configuration, plugged = await self._prepare(found, undo, idmapped, chosen.get(id, ""))

@@ -175,6 +175,8 @@ class Snapshots:
             await self._containers.runner.checkpoints.forget(container)
 
         def write(draft: Draft) -> None:
+            if self._containers.runner.reports.waiting(container):  # It tells of the files before, and their id map.
+                raise Unavailable("an earlier start or stop of the container is not reported yet")
             rules.restore_snapshot(draft, container, id, self._containers.host, stateful=stateful)
             for newer in lost:  # Their data have gone: no document may say that they are there.
                 snapshot_rules.condemn(draft, container, newer)

@@ -1,0 +1,90 @@
+"""What is done with a container while the documents do not say yet that it was started or stopped."""
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lxdnode.node.containers.records import CONTAINERS, STOPPED
+from lxdnode.node.containers.running.reports import UNREPORTED, Report
+from lxdnode.node.durable import Notes
+from lxdnode.node.store.documents import View
+from lxdnode.raft import recovery
+from tests.cluster.conftest import POOL, PREFIX, PROFILE
+from tests.cluster.test_quorum_meanwhile import Scene
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
+
+pytestmark = pytest.mark.slow
+
+_PROGRAM = """
+from lxdnode.node import cli
+from lxdnode.node.containers.running import owners, reports
+owners.can_map, reports._RETRY = lambda path: False, 6.0
+cli.main()
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(directory: Path) -> Iterator[Cluster]:
+    """Three members that shift files, and are slow to repeat a report."""
+    made = Cluster(directory / "w", 3, PREFIX + "w")
+    for member in made.members:
+        member.program = [sys.executable, "-c", _PROGRAM]
+    try:
+        profile = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}}
+        yield made.start().form(storage_pools=[POOL], profiles=[profile])
+    finally:
+        made.stop()
+
+
+@pytest.fixture
+def scene(cluster: Cluster, cluster_fingerprint: str) -> Scene:
+    return Scene(cluster, cluster_fingerprint)
+
+
+def _change(member: Daemon, path: str, *actions: str) -> None:
+    for action in actions:
+        member.put(f"{path}/state", {"action": action, "force": True})
+
+
+def _await_reports(member: Daemon) -> None:
+    within(20, "all is reported", lambda: not list((member.directory / "notes" / UNREPORTED).iterdir()))
+
+
+def test_the_templates_of_a_first_start_are_rendered_once(scene: Scene) -> None:
+    member, path = scene.member, scene.create("once", config={"security.privileged": "true"})
+    hosts = member.mounted / "storage-pools/default/containers/once/rootfs/etc/hosts"
+    with scene.alone():
+        _change(member, path, "start")
+        hosts.write_text("mine")
+        _change(member, path, "restart", "stop")
+    _await_reports(member)
+    assert hosts.read_text() == "mine"
+
+
+def test_a_report_that_waits_does_not_overwrite_a_restore(scene: Scene) -> None:
+    """The files of the snapshot were never shifted."""
+    member, path = scene.member, scene.create("restored")
+    member.post(f"{path}/snapshots", {"name": "new"})
+    _change(member, path, "start")
+    with scene.alone():
+        _change(member, path, "restart", "stop")
+    member.put(path, {"restore": "new"})
+    _await_reports(member)
+    assert (member.mounted / "storage-pools/default/containers/restored/rootfs/etc").stat().st_uid == 0
+    assert member.get(path)["config"]["volatile.last_state.idmap"] == "[]"
+
+
+def test_processes_that_were_stored_without_a_quorum_are_known(scene: Scene) -> None:
+    """`lxc start` asks for them only when they are shown. The note is that of such a stop, which needs CRIU."""
+    member, path = scene.member, scene.create("stored")
+    member.patch(path, {"description": "after its creation"})
+    with scene.alone():
+        member.kill()
+        id = View(recovery.read(member.directory / "raft").state).named(CONTAINERS, "stored")[0]
+        Notes(member.directory / "notes").put(UNREPORTED, id, Report(STOPPED, stateful=True))
+        member.start().wait_ready_without_quorum()
+        with pytest.raises(ApiError) as failure:
+            member.put(f"{path}/state", {"action": "start", "stateful": True})
+        assert ("no existing state" in str(failure.value), member.get(path)["stateful"]) == (False, True)
