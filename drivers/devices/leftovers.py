@@ -3,21 +3,18 @@ interfaces of cards.
 
 Owns their removal, when the device or the container is no more; refuses to make them (each type does)."""
 
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 from lxdnode.drivers.devices import cards, forwarding, tables, vlans
 from lxdnode.drivers.devices.device import mark
-from lxdnode.drivers.host.mountinfo import mounts
+from lxdnode.drivers.host import detached
 
 
 def remove(directory: Path, device: str | None = None) -> None:
     """Removes what is kept for a device, or for all of them. Blocks."""
-    mounted = {point for point, _source in mounts()}
+    unmount(directory, device)
     for path in _kept(directory, device):
-        if path in mounted:
-            subprocess.run(["umount", "-l", path], check=True, capture_output=True)
         if path.name.startswith("proxy."):
             forwarding.stop(path)
         elif path.name.startswith(f"{tables.KIND}."):
@@ -26,10 +23,17 @@ def remove(directory: Path, device: str | None = None) -> None:
             vlans.remove(path)
         elif path.name.startswith(f"{cards.KIND}."):
             cards.give_back(path)
-        elif path.is_dir():
-            path.rmdir()
         else:
             path.unlink(missing_ok=True)
+
+
+def unmount(directory: Path, device: str | None = None) -> None:
+    """Removes the mounts among it. OSError when a directory stays: who removed it with its files would remove those of
+    a disk. Blocks."""
+    for path in _kept(directory, device):
+        detached.take_away(path)
+        if path.is_dir():
+            path.rmdir()
 
 
 def _kept(directory: Path, device: str | None) -> Iterator[Path]:

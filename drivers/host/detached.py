@@ -8,6 +8,7 @@ import os
 _OPEN_TREE, _MOVE_MOUNT, _MOUNT_SETATTR = 428, 429, 442
 _CWD, _CLONE, _RECURSIVE, _EMPTY_PATH = -100, 1, 0x8000, 0x1000
 _FROM_EMPTY, _TO_EMPTY = 0x4, 0x40
+_DETACH, _NO_FOLLOW = 2, 8
 _READ_ONLY, _IDMAP, _NO_LINKS = 0x1, 0x00100000, 0x00200000
 PROPAGATION: dict[str, int] = {"unbindable": 1 << 17, "private": 1 << 18, "slave": 1 << 19, "shared": 1 << 20}
 """How mounts below one, and below its source, tell each other of changes."""
@@ -30,6 +31,12 @@ def place(tree: int, target: int | str | os.PathLike[str]) -> None:
         _call(_MOVE_MOUNT, tree, b"", target, b"", _FROM_EMPTY | _TO_EMPTY)
     else:
         _call(_MOVE_MOUNT, tree, b"", _CWD, os.fsencode(target), _FROM_EMPTY)
+
+
+def take_away(target: str | os.PathLike[str]) -> None:
+    """Takes all mounts from a path, also while they are in use; nothing where the kernel takes none."""
+    while not _libc.umount2(os.fsencode(target), _DETACH | _NO_FOLLOW):
+        continue
 
 
 def propagate(tree: int, kind: str, *, recursive: bool = False) -> None:

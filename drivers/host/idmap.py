@@ -5,7 +5,6 @@ Owns the host's ranges, the form of a map and LXD's words for a wrong one, and t
 names of file systems do not tell (ext4, btrfs, tmpfs and xfs can, overlay cannot, ZFS by version). Refuses to shift
 files."""
 
-import ctypes
 import fcntl
 import os
 import subprocess
@@ -290,8 +289,6 @@ def _home(init: int) -> os.stat_result:
 
 # Mounts with mapped owners.
 
-_DETACH = 2
-_libc = ctypes.CDLL(None, use_errno=True)
 _known: dict[int, bool] = {}
 
 
@@ -327,7 +324,7 @@ def mount(path: Path, target: Path, entries: IdMap, readonly: bool = False) -> N
 
 def unmount(target: Path) -> None:
     """Takes such a mount away, for who comes from now on; nothing when it is not there."""
-    _libc.umount2(os.fsencode(target), _DETACH)
+    detached.take_away(target)
     with suppress(FileNotFoundError):
         target.rmdir()
 

@@ -16,6 +16,7 @@ import msgspec
 import structlog
 import trio
 
+from lxdnode.drivers.devices import leftovers
 from lxdnode.drivers.devices.device import Part
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import parcels
@@ -66,6 +67,7 @@ class Paths:
 
     def remove(self) -> None:
         """Removes what only a container that exists has; logs stay until they expire, or another gets the name."""
+        leftovers.unmount(self.devices)
         shutil.rmtree(self.devices, ignore_errors=True)
 
     def forget_logs(self) -> None:

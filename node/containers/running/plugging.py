@@ -116,7 +116,8 @@ class Plugging:
         for one in live.plugged.values():
             for part in (part for part in one.parts if isinstance(part, Nic)):
                 if namespace or (part.type == "veth" and "host_name" in one.entry):
-                    await trio.to_thread.run_sync(links.detach, part, namespace)
+                    with _survived(live.running.name):
+                        await trio.to_thread.run_sync(links.detach, part, namespace)
         live.release_network()
         await trio.to_thread.run_sync(self.clean, live.running.name)
 
@@ -125,10 +126,8 @@ class Plugging:
         paths = Paths(self._directory, name)
         plugged = load_plugged(paths.plugged).values()
         for part in (part for one in plugged for part in one.parts if isinstance(part, Nic)):
-            try:
+            with _survived(name):
                 links.restore(part)
-            except DriverError as error:
-                logger.warning("an interface of the host has not been restored", container=name, error=str(error))
         leftovers.remove(paths.devices)
         paths.forget_run()
 
@@ -306,6 +305,15 @@ class Plugging:
 
     def _paths(self, found: Expanded) -> Paths:
         return Paths(self._directory, found.name)
+
+
+@contextmanager
+def _survived(container: str) -> Iterator[None]:
+    """Root inside can keep an interface from being taken back. The other devices go all the same."""
+    try:
+        yield
+    except Exception as error:
+        logger.warning("an interface has not been taken back", container=container, error=str(error))
 
 
 @contextmanager

@@ -1,0 +1,71 @@
+"""What the host has mounted for a container lies in a directory that goes with it. Root inside disturbs its end."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.cluster.conftest import host_of
+from tests.escape.conftest import Guest, Outside
+from tests.harness.daemons import within
+from tests.harness.namespaces import run
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def lent(guest: Guest) -> Iterator[dict[str, str]]:
+    """An interface of the host."""
+    host = host_of(guest.server).enter
+    run(*host, "ip", "link", "add", "below0", "type", "veth", "peer", "name", "below1")
+    run(*host, "ip", "link", "add", "link", "below0", "name", "own0", "type", "macvlan", "mode", "bridge")
+    yield {"type": "nic", "nictype": "physical", "parent": "own0", "name": "phys0"}
+    run(*host, "ip", "link", "del", "below0")
+
+
+def test_an_interface_that_does_not_go_costs_no_files_of_a_disk(
+    guest: Guest, outside: Outside, lent: dict[str, str]
+) -> None:
+    """The disk stayed mounted, and the host's root removed all in it with the container."""
+    macvlan = {"type": "nic", "nictype": "macvlan", "parent": "below0", "name": "mac0"}
+    guest.server.patch(guest.url, {"ephemeral": True, "devices": {"own": lent, "mac": macvlan, "data": disk(outside)}})
+    guest.power("start")
+    assert guest.run("rm /mnt/secret")[0] == 1
+    guest.run("ip link del mac0 && ip link set lo down && ip link set lo name mac0 && poweroff -f")
+    within(30, "it has gone", lambda: guest.url not in guest.server.get("/1.0/containers"))
+    assert outside.is_untouched()
+    assert "own0" in run(*host_of(guest.server).enter, "ip", "link")
+    assert not (guest.server.mounted / "devices" / guest.name).exists()
+
+
+@pytest.mark.parametrize("work", [("delete",), ("move", "renamed")])
+def test_mounts_that_have_stayed_are_not_removed_with_their_files(
+    guest: Guest, outside: Outside, work: tuple[str, ...]
+) -> None:
+    """For whatever reason they have: one upon the other, by two starts."""
+    assert guest.server.process is not None
+    place = guest.server.directory / "devices" / guest.name / "disk.data.mnt"
+    place.mkdir(parents=True)
+    for _ in range(2):
+        run("nsenter", "-t", str(guest.server.process.pid), "--mount", "mount", "--bind", str(outside.path), str(place))
+    guest.server.lxc(work[0], guest.name, *work[1:])
+    guest.server.lxc("delete", "renamed", check=False)
+    assert outside.is_untouched()
+    assert not place.parent.exists()
+
+
+def test_a_state_directory_behind_a_link_costs_no_files_of_a_disk(guest: Guest, outside: Outside) -> None:
+    """The kernel lists mounts by their real paths, so none was found there. The server stays so: this is last."""
+    server, real = guest.server, guest.server.directory.with_name("real")
+    server.stop()
+    server.directory.symlink_to(server.directory.rename(real))
+    server.start().wait_ready()
+    guest.plug(data=disk(outside))
+    guest.power("start")
+    guest.power("stop")
+    assert not list((server.mounted / "devices" / guest.name).glob("disk.*"))
+    server.delete(guest.url)
+    assert outside.is_untouched()
+
+
+def disk(outside: Outside) -> dict[str, str]:
+    return {"type": "disk", "source": str(outside.path), "path": "/mnt"}
