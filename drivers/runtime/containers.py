@@ -19,7 +19,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.cgroup import Groups, Layout, remove
-from lxdnode.drivers.host.idmap import IdMap, mount, unmount
+from lxdnode.drivers.host.idmap import UNCHANGED, IdMap, can_map, mount, unmount
 from lxdnode.drivers.runtime import checkpoint, precopy
 from lxdnode.drivers.runtime.configure import PAYLOAD, Configuration, Mount, group_names, render
 from lxdnode.drivers.runtime.criu_images import Pages
@@ -272,9 +272,9 @@ async def _mounted(configuration: Configuration, restored: bool) -> AsyncIterato
     maps no owners for processes that are restored, and what it makes read-only could be made writable again from inside
     (see mounts.py)."""
     idmap, parts = configuration.idmap, list(configuration.parts)
-    entries = idmap if configuration.idmapped else ()
+    entries = await trio.to_thread.run_sync(_map_of_root, configuration)
     async with AsyncExitStack() as stack:
-        if idmap and ((restored and entries) or configuration.readonly):
+        if idmap and ((restored and entries) or entries == UNCHANGED or configuration.readonly):
             rootfs = await _mount(stack, configuration, "rootfs", configuration.rootfs, entries, configuration.readonly)
             configuration = replace(configuration, rootfs=rootfs, idmapped=False)
         for number, part in enumerate(parts):
@@ -287,6 +287,14 @@ async def _mounted(configuration: Configuration, restored: bool) -> AsyncIterato
                 options = tuple(option for option in part.options if option != _MAPPED)
                 parts[number] = msgspec.structs.replace(part, source=source, options=options)
         yield replace(configuration, parts=tuple(parts))
+
+
+def _map_of_root(configuration: Configuration) -> IdMap:
+    """A root that has come shifted is mounted with a map too, which changes nothing: through a plain mount of btrfs,
+    root inside could remove subvolumes of other volumes by their numbers. Blocks for some ms."""
+    if configuration.idmapped:
+        return configuration.idmap
+    return UNCHANGED if configuration.idmap and can_map(configuration.rootfs) else ()
 
 
 async def _mount(

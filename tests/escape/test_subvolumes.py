@@ -6,8 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from lxdnode.drivers.host.idmap import Range, encode
 from lxdnode.drivers.storage.btrfs import subvolumes
 from tests.escape.conftest import Guest
+from tests.escape.test_backups import HEADERS, forged
 
 pytestmark = pytest.mark.slow
 
@@ -75,3 +77,25 @@ def test_a_volume_that_is_given_read_only_stays_so(guest: Guest, other: Guest) -
     guest.plug(hot=DISK | {"readonly": "true", "source": "theirs", "path": "/mnt"})
     for path in ("/srv", "/mnt"):
         assert "Read-only file system" in guest.run(f"mount -o remount,bind,rw {path}; touch {path}/f")[1]
+
+
+def test_nor_is_one_removed_through_a_root_that_came_shifted(guest: Guest, other: Guest, fingerprint: str) -> None:
+    """As those of LXD do, and those of any backup that says so."""
+    other.plug(data=DISK | {"source": "theirs"})
+    other.power("start")
+    assert call(other, CREATE, struct.pack("q4088s", 0, b"db")) == ""
+    assert other.run("echo kept >/srv/db/file") == (0, "")
+    server = guest.server
+    number = subvolumes.identify(server.mounted / "storage-pools/fast/custom/default_theirs/db").number
+    server.post(f"{guest.url}/backups", {"name": "b"})
+    files = server.request("GET", f"{guest.url}/backups/b/export")[2]
+    server.lxc("delete", guest.name)
+    said = {"volatile.last_state.idmap": encode(Range(0, 65536).whole())}
+    root = {"root": {"type": "disk", "path": "/", "pool": "fast"}}
+    backup = forged(files, guest.name, {"config": said, "devices": root})
+    server.ask("POST", "/1.0/containers", backup, HEADERS | {"X-LXD-pool": "fast"})
+    guest.power("start")
+    assert guest.run("mkdir -p /srv; stat -c %u:%g /srv /bin/busybox") == (0, "0:0\n0:0\n")
+    refusal = call(guest, DESTROY, struct.pack("qQQ32xQ4032x", 0, 0, BY_NUMBER, number))
+    assert other.run("cat /srv/db/file") == (0, "kept\n")
+    assert "not supported" in refusal
