@@ -5,12 +5,13 @@ Owns the host's ranges, the form of a map and LXD's words for a wrong one, and t
 names of file systems do not tell (ext4, btrfs, tmpfs and xfs can, overlay cannot, ZFS by version). Refuses to shift
 files."""
 
+import errno
 import fcntl
 import os
 import subprocess
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -289,22 +290,33 @@ def _home(init: int) -> os.stat_result:
 
 # Mounts with mapped owners.
 
-_known: dict[int, bool] = {}
+_known: dict[tuple[int, int], bool] = {}
+"""By the number and the id of a file system: the number alone passes to another one when this has gone."""
+_REFUSALS = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM)
 
 
 def can_map(path: Path) -> bool:
-    """Whether an idmapped mount of the file system of `path` works; tried once for each. Blocks for some ms."""
-    device = path.stat().st_dev
-    if device not in _known:
-        _known[device] = _try(path)
-    return _known[device]
+    """Whether an idmapped mount of the file system of `path` works; tried once for each. Blocks for some ms.
+    DriverError when it cannot be tried now: root in a container can use up the host's namespaces."""
+    which = path.stat().st_dev, os.statvfs(path).f_fsid
+    if which not in _known:
+        try:
+            _known[which] = _try(path)
+        except OSError as error:
+            words = f"The host has no namespace to try a mount of {path} with mapped owners"
+            raise DriverError(f"{words}: {error.strerror}") from None
+    return _known[which]
 
 
 def _try(path: Path) -> bool:
-    try:
-        os.close(_tree(path, (Entry(True, True, 0, 0, 1),)))
-    except OSError:
-        return False
+    with _namespace((Entry(True, True, 0, 0, 1),)) as namespace, ExitStack() as opened:
+        try:
+            opened.callback(os.close, tree := detached.copy(path))
+            detached.map_owners(tree, namespace)
+        except OSError as error:
+            if error.errno in _REFUSALS:
+                return False
+            raise
     return True
 
 

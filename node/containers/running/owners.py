@@ -154,7 +154,7 @@ class VolumeOwners:
                 async with self._node.locks.hold(f"owners:{id}", "use"):
                     volume, path = self._find(id)
                     volume_rules.check_mountable(volume)
-                    is_mapped = volume.is_mapped and await trio.to_thread.run_sync(can_map, path)
+                    is_mapped = idmap and volume.is_mapped and await trio.to_thread.run_sync(can_map, path)
                     await self._fit(container, id, () if is_mapped else idmap)
                     self._starting.append((container, id))
                     stack.callback(self._starting.remove, (container, id))

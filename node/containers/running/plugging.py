@@ -288,12 +288,11 @@ class Plugging:
                 if (node := entry.get("path") or entry["source"]) in nodes:
                     continue
                 nodes.add(node)
-            volume, may_map = self._volume(name, entry)
-            shifted = is_mapped and may_map
+            volume, shifted = self._volume(name, entry, is_mapped)
             kept, nvidia = of_device(found.status.volatile, name), is_true(found.config.get("nvidia.runtime"))
             yield Plug(name, entry, kept, paths.devices, idmap, volume, shifted, nvidia)
 
-    def _volume(self, name: str, entry: Mapping[str, str]) -> tuple[Path | None, bool]:
+    def _volume(self, name: str, entry: Mapping[str, str], is_mapped: bool) -> tuple[Path | None, bool]:
         """Where the volume of a disk is, and whether the kernel maps its owners; no place for other devices."""
         if entry["type"] != "disk" or not entry.get("pool"):
             return None, False
@@ -301,7 +300,7 @@ class Plugging:
             volume, path = self._storage.volumes.of_disk(entry)
         except NotFound as error:
             raise NotFound(f"Device '{name}' cannot be added: {error}") from None
-        return path, volume.is_mapped and can_map(path)
+        return path, is_mapped and volume.is_mapped and can_map(path)
 
     def _paths(self, found: Expanded) -> Paths:
         return Paths(self._directory, found.name)
