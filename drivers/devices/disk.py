@@ -10,7 +10,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import idmap
 from lxdnode.drivers.runtime import mounts
 from lxdnode.drivers.runtime.configure import Mount
-from lxdnode.drivers.storage.btrfs.subvolumes import is_subvolume
+from lxdnode.drivers.storage.btrfs.subvolumes import is_in_btrfs
 
 _PROPAGATION = ("private", "shared", "slave", "unbindable", "rprivate", "rshared", "rslave", "runbindable")
 _RECURSIVE = "The recursive option is only supported for additional bind-mounted paths."
@@ -93,7 +93,7 @@ def _reaches_others(plug: Plug) -> bool:
     once the pool has `user_subvol_rm_allowed`. btrfs refuses that to a mount with mapped owners."""
     if not plug.idmap or plug.path is None or plug.shifted:
         return False
-    return is_subvolume(plug.path) and idmap.can_map(plug.path)
+    return is_in_btrfs(plug.path) and idmap.can_map(plug.path)
 
 
 def _nodes(source: Path) -> list[Part]:

@@ -3,6 +3,7 @@
 import struct
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -97,5 +98,29 @@ def test_nor_is_one_removed_through_a_root_that_came_shifted(guest: Guest, other
     guest.power("start")
     assert guest.run("mkdir -p /srv; stat -c %u:%g /srv /bin/busybox") == (0, "0:0\n0:0\n")
     refusal = call(guest, DESTROY, struct.pack("qQQ32xQ4032x", 0, 0, BY_NUMBER, number))
+    assert other.run("cat /srv/db/file") == (0, "kept\n")
+    assert "not supported" in refusal
+
+
+def test_nor_through_a_volume_that_is_a_plain_directory_of_the_same_btrfs(
+    guest: Guest, other: Guest, tmp_path: Path
+) -> None:
+    """As in a pool on `dir`, on a host whose own file system is btrfs."""
+    other.plug(data=DISK | {"source": "theirs"})
+    other.power("start")
+    assert call(other, CREATE, struct.pack("q4088s", 0, b"db")) == ""
+    assert other.run("echo kept >/srv/db/file") == (0, "")
+    server = guest.server
+    number = subvolumes.identify(server.mounted / "storage-pools/fast/custom/default_theirs/db").number
+    (tmp_path / "link").symlink_to(server.directory / "storage-pools/fast")
+    server.lxc("storage", "create", "plain", "dir", f"source={tmp_path}/link/plain")
+    server.lxc("storage", "volume", "create", "plain", "own")
+    guest.plug(data=DISK | {"pool": "plain"})
+    guest.power("start")
+    refusal = call(guest, DESTROY, struct.pack("qQQ32xQ4032x", 0, 0, BY_NUMBER, number))
+    guest.power("stop")
+    server.lxc("config", "device", "remove", guest.name, "data")
+    server.lxc("storage", "volume", "delete", "plain", "own")
+    server.lxc("storage", "delete", "plain")
     assert other.run("cat /srv/db/file") == (0, "kept\n")
     assert "not supported" in refusal

@@ -70,6 +70,15 @@ def file_system(path: Path) -> str:
     return str(UUID(bytes=found))
 
 
+def is_in_btrfs(path: Path) -> bool:
+    """Whether a directory lies in a btrfs, at whatever place."""
+    try:
+        file_system(path)
+    except DriverError:
+        return False
+    return True
+
+
 def is_subvolume(path: Path) -> bool:
     """Whether a directory of a btrfs is the top of a subvolume."""
     return is_directory(path) and path.stat().st_ino == _TOP
