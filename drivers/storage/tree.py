@@ -11,7 +11,7 @@ import trio
 
 from lxdnode.drivers import jail
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host import syncing
+from lxdnode.drivers.host import mountinfo, syncing
 from lxdnode.drivers.storage.base import Still, is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.rsync import VANISHED
@@ -99,7 +99,8 @@ async def prepare_refill(path: Path) -> None:
     """Removes from a tree what rsync, which is to fill it again, cannot put right.
 
     All but one name of each file: rsync makes hard links, but never parts them. What lies too deep for it to delete.
-    Subvolumes: no tool for files changes read-only ones."""
+    Subvolumes: no tool for files changes read-only ones. DriverError when something is mounted in it."""
+    await trio.to_thread.run_sync(_refuse_mounts, path)
     await trio.to_thread.run_sync(subvolumes.delete_below, path)
     unfit = ("(", "!", "-type", "d", "-links", "+1", "-o", "-path", _LONG, ")")
     await jail.run("find", "/tree", "-xdev", *unfit, "-delete", writes={"/tree": path})
@@ -129,14 +130,23 @@ async def _wait_for_disk(call: Callable[[Path], None], paths: Iterable[Path]) ->
 
 
 async def remove(path: Path) -> None:
-    """Removes a tree; nothing when there is none. What is mounted in it is left alone, and then is an error.
+    """Removes a tree; nothing when there is none. DriverError when something is mounted in it.
 
     The root user of a container can make subvolumes of btrfs, which no tool removes with what is in them."""
     if is_directory(path):
+        await trio.to_thread.run_sync(_refuse_mounts, path)
         await trio.to_thread.run_sync(subvolumes.delete_below, path)
         words = ("find", "/tree", "-ignore_readdir_race", "-xdev", "-mindepth", "1", "-delete")
         await jail.run(*words, writes={"/tree": path})
     _remove_emptied(path)
+
+
+def _refuse_mounts(path: Path) -> None:
+    """The tools would remove the files of a mount: find goes into one of the same file system, and rsync into all."""
+    real = path.resolve()
+    for point, _source in mountinfo.mounts():
+        if point != real and point.is_relative_to(real):
+            raise DriverError(f"The files in {path} cannot be removed: something is mounted on {point}")
 
 
 def _remove_emptied(path: Path) -> None:

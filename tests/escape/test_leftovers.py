@@ -1,9 +1,12 @@
 """What the host has mounted for a container lies in a directory that goes with it. Root inside disturbs its end."""
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage import tree
 from tests.cluster.conftest import host_of
 from tests.escape.conftest import Guest, Outside
 from tests.harness.daemons import within
@@ -51,6 +54,26 @@ def test_mounts_that_have_stayed_are_not_removed_with_their_files(
     guest.server.lxc("delete", "renamed", check=False)
     assert outside.is_untouched()
     assert not place.parent.exists()
+
+
+@pytest.mark.parametrize("work", [tree.remove, tree.prepare_refill])
+async def test_what_is_mounted_in_a_volume_keeps_its_files(
+    tmp_path: Path, outside: Outside, work: Callable[[Path], Awaitable[None]]
+) -> None:
+    """`find -xdev` does not see a mount of the same file system, and rsync sees none."""
+    place, link, empty = tmp_path / "pool/volume/rootfs/mnt", tmp_path / "link", tmp_path / "empty"
+    place.mkdir(parents=True)
+    empty.mkdir()
+    link.symlink_to("pool")
+    run("mount", "--bind", str(outside.path), str(place))
+    try:
+        with pytest.raises(DriverError) as refusal:
+            await work(link / "volume")
+            await tree.copy(empty, link / "volume")
+    finally:
+        run("umount", str(place))
+    assert outside.is_untouched()
+    assert "is mounted" in str(refusal.value)
 
 
 def test_a_state_directory_behind_a_link_costs_no_files_of_a_disk(guest: Guest, outside: Outside) -> None:
