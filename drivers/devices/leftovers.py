@@ -8,6 +8,7 @@ from pathlib import Path
 
 from lxdnode.drivers.devices import cards, forwarding, tables, vlans
 from lxdnode.drivers.devices.device import mark
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import detached
 
 
@@ -28,12 +29,15 @@ def remove(directory: Path, device: str | None = None) -> None:
 
 
 def unmount(directory: Path, device: str | None = None) -> None:
-    """Removes the mounts among it. OSError when a directory stays: who removed it with its files would remove those of
-    a disk. Blocks."""
+    """Removes the mounts among it. DriverError when a directory stays: who removed it with its files would remove those
+    of a disk. Blocks."""
     for path in _kept(directory, device):
         detached.take_away(path)
-        if path.is_dir():
-            path.rmdir()
+        try:
+            if path.is_dir():
+                path.rmdir()
+        except OSError as error:
+            raise DriverError(f"{path} cannot be removed: {error.strerror}") from None
 
 
 def _kept(directory: Path, device: str | None) -> Iterator[Path]:

@@ -76,6 +76,21 @@ async def test_what_is_mounted_in_a_volume_keeps_its_files(
     assert "is mounted" in str(refusal.value)
 
 
+def test_a_directory_that_stays_does_not_end_each_daemon(guest: Guest) -> None:
+    """The deletion is tried again at each start."""
+    server = guest.server
+    file = server.directory / "devices" / guest.name / "disk.data.mnt/file"
+    file.parent.mkdir(parents=True)
+    file.touch()
+    assert server.lxc("delete", guest.name, check=False).returncode
+    server.stop()
+    server.start().wait_ready()
+    file.unlink()
+    server.stop()
+    server.start().wait_ready()
+    within(30, "it has gone", lambda: not file.parent.parent.exists())
+
+
 def test_a_state_directory_behind_a_link_costs_no_files_of_a_disk(guest: Guest, outside: Outside) -> None:
     """The kernel lists mounts by their real paths, so none was found there. The server stays so: this is last."""
     server, real = guest.server, guest.server.directory.with_name("real")
