@@ -22,6 +22,11 @@ from lxdnode.raft import recovery
 from lxdnode.raft.log import Log
 
 logger = structlog.get_logger(__name__)
+_DEPARTURES = "departures"
+
+
+class _Emptying(msgspec.Struct):
+    """The note that this member had nothing of its own, and has begun to remove its pools."""
 
 
 class Departure:
@@ -77,17 +82,24 @@ class Departure:
         node, view = self._node, self._node.store.view()
         found = [record.name for _id, record in view.all(CONTAINERS) if record.member == node.member]
         storage = self._nouns.storage
-        return sorted(
-            {*found, *storage.custom_volumes(view, node.member), *storage.unknown_paths(view), *storage.unmounted(view)}
-        )
+        if node.notes.get(_DEPARTURES, self._membership, _Emptying) is None:  # Else it has removed them itself.
+            found += storage.unmounted(view)
+        return sorted({*found, *storage.custom_volumes(view, node.member), *storage.unknown_paths(view)})
+
+    @property
+    def _membership(self) -> str:
+        """Names this member in this cluster: a note that a crash has left says nothing of the next one."""
+        return f"{self._node.log.identity.cluster}-{self._node.member}"
 
     async def _empty(self) -> None:
-        node = self._node
+        node, membership = self._node, self._membership
+        node.notes.put(_DEPARTURES, membership, _Emptying())
         await self._nouns.remove_own()
         fresh = await self._sessions.fresh(node.own, node.settings.addresses())
         await self._sessions.adopt(fresh)
         self._become(fresh.log, FIRST)
         self._sessions.forget()
+        node.notes.delete(_DEPARTURES, membership)
 
     async def _go_on(self) -> None:
         """The store becomes one of a new cluster with this member alone. The one before is kept,

@@ -58,8 +58,9 @@ def _held(server: Daemon, volume: str, path: str, body: object) -> Iterator[None
 
 def test_a_volume_that_is_being_renamed_is_not_adopted(slowed: Daemon) -> None:
     slowed.post(_VOLUMES, {"name": "before"})
-    with _held(slowed, "before", f"{_VOLUMES}/before", {"name": "after"}), pytest.raises(ApiError, match="try again"):
-        slowed.post("/internal/unknown/adopt", {"names": ["default/custom/after"]})
+    renaming = _held(slowed, "default_before", f"{_VOLUMES}/before", {"name": "after"})
+    with renaming, pytest.raises(ApiError, match="try again"):
+        slowed.post("/internal/unknown/adopt", {"names": ["default/custom/default_after"]})
     assert slowed.get(f"{_VOLUMES}/after") and f"{_VOLUMES}/before" not in slowed.get(_VOLUMES)
 
 

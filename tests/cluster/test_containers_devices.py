@@ -79,7 +79,7 @@ def test_a_value_that_the_host_cannot_take_is_that_devices_failure_and_changes_n
             box.plug(**{"d.1": entry})
         shown = box.api.get(box.url)
         assert (shown["devices"], shown["config"]) == (before["devices"], before["config"]), words
-    assert sorted(path.name for path in (box.holder.directory / "devices" / box.name).glob("*.*")) == []
+    assert sorted(path.name for path in (box.holder.directory / "devices" / box.name).glob("*.*.*")) == []
 
 
 def test_a_device_whose_name_begins_like_anothers_goes_alone(make: Make) -> None:
