@@ -63,11 +63,10 @@ class Nouns:
         await self.networks.settle_own()
 
     async def remove_settled(self, view: View, own: int, before: Log) -> None:
-        """Removes what `settle_own` has made, but no pool that it has only found: one with volumes, or one of the store
-        `before` the join. Drivers take over what bears the mark of their pool."""
+        """Removes what `settle_own` has made, but no pool of the store `before` the join: drivers take over what bears
+        the mark of their pool. One with volumes stays in any case (`Pools.unmake`)."""
         former = {(pool.name, _source(pool, before.identity.member)) for _id, pool in View(before.state).all(POOLS)}
         found = {pool.name for _id, pool in view.all(POOLS) if (pool.name, _source(pool, own)) in former}
-        found |= {pool for pool, _volume in self.storage.unknown(view)}
         await self.storage.remove_own(only_settled=True, kept=found)
         await self.networks.remove_own(only_settled=True)
 

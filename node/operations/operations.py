@@ -258,7 +258,8 @@ class Operations:
 
         def fail(error: Exception) -> None:
             if told.is_set():
-                logger.warning("work has failed after its client was answered", why=str(error))
+                fault = {"exc_info": error} if is_fault(cause(error)) else {}
+                logger.warning("work has failed after its client was answered", why=words_of(cause(error)), **fault)
             failures.append(error)
             told.set()
 
@@ -266,7 +267,7 @@ class Operations:
             in_doubt.set(fail)
             try:
                 await work()
-            except Exception as error:
+            except Exception as error:  # The request raises it. Here it would end the daemon.
                 fail(error)
             except trio.Cancelled:
                 fail(Unavailable("the daemon was shut down"))

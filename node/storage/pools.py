@@ -4,7 +4,7 @@ Owns which driver holds which pool, and the links from the state directory into 
 them (`storage.py` and `volumes.py` do)."""
 
 from collections.abc import Iterable
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 
 import structlog
@@ -54,8 +54,10 @@ class Pools(Keeper[Pool]):
         """Whether a pool that nobody uses by the documents has volumes all the same. Then it stays on the disk."""
         pool = self.driver_of(record)
         if not pool.is_mounted:
-            with suppress(DriverError):  # It is half removed.
+            try:
                 await pool.mount()
+            except DriverError as error:  # Rejected: to refuse. One that is half removed could never be deleted.
+                logger.warning("a storage pool goes without a look into it", pool=record.name, error=str(error))
         if found := [str(volume) for volume in pool.found()]:
             logger.warning("a storage pool stays on the disk: it has unknown data", pool=record.name, volumes=found)
         return bool(found)

@@ -3,6 +3,7 @@
 A module shares one server or cluster, since making one takes seconds; each test names what it makes after itself."""
 
 import os
+import sys
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -46,6 +47,18 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
         for member in clusters or [one for one in fixtures if isinstance(one, Daemon)]:
             report.sections.append((f"log of {member.name}", member.output()[-_LAST_WORDS:]))
     return report
+
+
+def three_running(program: str, directory: Path, letter: str) -> Iterator[Cluster]:
+    """For a fixture: three members with a pool and no network, whose daemon is a program in Python."""
+    made = Cluster(directory / letter, 3, PREFIX + letter)
+    for member in made.members:
+        member.program = [sys.executable, "-c", program]
+    try:
+        profile = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}}
+        yield made.start().form(storage_pools=[POOL], profiles=[profile])
+    finally:
+        made.stop()
 
 
 @pytest.fixture(scope="module")

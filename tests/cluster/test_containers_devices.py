@@ -79,7 +79,8 @@ def test_a_value_that_the_host_cannot_take_is_that_devices_failure_and_changes_n
             box.plug(**{"d.1": entry})
         shown = box.api.get(box.url)
         assert (shown["devices"], shown["config"]) == (before["devices"], before["config"]), words
-    assert sorted(path.name for path in (box.holder.directory / "devices" / box.name).glob("*.*.*")) == []
+    kept = box.holder.directory / "devices" / box.name
+    within(5, "nothing is kept, and no note is being written", lambda: not list(kept.glob("*.*")))
 
 
 def test_a_device_whose_name_begins_like_anothers_goes_alone(make: Make) -> None:

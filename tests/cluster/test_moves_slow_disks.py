@@ -1,12 +1,11 @@
 """A move that begins while the disks of the other members take longer than a change is waited for."""
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import POOL, PREFIX, PROFILE
+from tests.cluster.conftest import three_running
 from tests.harness.daemons import ApiError, Cluster, within
 
 _SLOW = """
@@ -25,14 +24,7 @@ cli.main()
 @pytest.fixture
 def slowed(directory: Path) -> Iterator[Cluster]:
     """Three members. The syncs of each wait while there is a file DIRECTORY.slow."""
-    made = Cluster(directory / "d", 3, PREFIX + "d")
-    for member in made.members:
-        member.program = [sys.executable, "-c", _SLOW]
-    try:
-        profile = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}}
-        yield made.start().form(storage_pools=[POOL], profiles=[profile])
-    finally:
-        made.stop()
+    yield from three_running(_SLOW, directory, "d")
 
 
 def test_a_move_whose_beginning_is_committed_late_is_taken_back(slowed: Cluster) -> None:

@@ -2,7 +2,6 @@
 the majority is back, by the same daemon."""
 
 import signal
-import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.conftest import POOL, PREFIX, PROFILE
+from tests.cluster.conftest import POOL, PROFILE, three_running
 from tests.cluster.test_unknown_outcomes import VOLUMES, leading
 from tests.harness.daemons import ApiError, Cluster, within
 from tests.harness.images import CONTAINERS
@@ -55,14 +54,7 @@ _REFUSED = {"config": {"user.refused": "yes"}}
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
     """Three members whose syncs and transactions can be held up, and whose hosts refuse `user.refused`."""
-    made = Cluster(directory / "q", 3, PREFIX + "q")
-    for member in made.members:
-        member.program = [sys.executable, "-c", _PROGRAM]
-    try:
-        profile = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}}
-        yield made.start().form(storage_pools=[POOL], profiles=[profile])
-    finally:
-        made.stop()
+    yield from three_running(_PROGRAM, directory, "q")
 
 
 class Scene:

@@ -1,6 +1,5 @@
 """What is done with a container while the documents do not say yet that it was started or stopped."""
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,7 +10,7 @@ from lxdnode.node.containers.running.reports import UNREPORTED, Report
 from lxdnode.node.durable import Notes
 from lxdnode.node.store.documents import View
 from lxdnode.raft import recovery
-from tests.cluster.conftest import POOL, PREFIX, PROFILE
+from tests.cluster.conftest import three_running
 from tests.cluster.test_quorum_meanwhile import Scene
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
@@ -28,14 +27,7 @@ cli.main()
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
     """Three members that shift files, and are slow to repeat a report."""
-    made = Cluster(directory / "w", 3, PREFIX + "w")
-    for member in made.members:
-        member.program = [sys.executable, "-c", _PROGRAM]
-    try:
-        profile = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}}
-        yield made.start().form(storage_pools=[POOL], profiles=[profile])
-    finally:
-        made.stop()
+    yield from three_running(_PROGRAM, directory, "w")
 
 
 @pytest.fixture

@@ -43,13 +43,18 @@ def call(guest: Guest, request: int, arguments: bytes) -> str:
     return subprocess.run(argv, input=arguments, capture_output=True, timeout=30, check=False).stderr.decode()
 
 
-@pytest.mark.parametrize("is_hot", [False, True])
-def test_no_subvolume_of_another_volume_is_removed_by_its_number(guest: Guest, other: Guest, is_hot: bool) -> None:
+def _victim(other: Guest) -> int:
+    """Has a container keep a file in a subvolume of its own volume; returns the number of that subvolume."""
     other.plug(data=DISK | {"source": "theirs"})
     other.power("start")
     assert call(other, CREATE, struct.pack("q4088s", 0, b"db")) == ""
     assert other.run("echo kept >/srv/db/file") == (0, "")
-    number = subvolumes.identify(guest.server.mounted / "storage-pools/fast/custom/default_theirs/db").number
+    return subvolumes.identify(other.server.mounted / "storage-pools/fast/custom/default_theirs/db").number
+
+
+@pytest.mark.parametrize("is_hot", [False, True])
+def test_no_subvolume_of_another_volume_is_removed_by_its_number(guest: Guest, other: Guest, is_hot: bool) -> None:
+    number = _victim(other)
     if is_hot:
         guest.power("start")
     guest.plug(data=DISK)
@@ -82,12 +87,7 @@ def test_a_volume_that_is_given_read_only_stays_so(guest: Guest, other: Guest) -
 
 def test_nor_is_one_removed_through_a_root_that_came_shifted(guest: Guest, other: Guest, fingerprint: str) -> None:
     """As those of LXD do, and those of any backup that says so."""
-    other.plug(data=DISK | {"source": "theirs"})
-    other.power("start")
-    assert call(other, CREATE, struct.pack("q4088s", 0, b"db")) == ""
-    assert other.run("echo kept >/srv/db/file") == (0, "")
-    server = guest.server
-    number = subvolumes.identify(server.mounted / "storage-pools/fast/custom/default_theirs/db").number
+    server, number = guest.server, _victim(other)
     server.post(f"{guest.url}/backups", {"name": "b"})
     files = server.request("GET", f"{guest.url}/backups/b/export")[2]
     server.lxc("delete", guest.name)
@@ -106,12 +106,7 @@ def test_nor_through_a_volume_that_is_a_plain_directory_of_the_same_btrfs(
     guest: Guest, other: Guest, tmp_path: Path
 ) -> None:
     """As in a pool on `dir`, on a host whose own file system is btrfs."""
-    other.plug(data=DISK | {"source": "theirs"})
-    other.power("start")
-    assert call(other, CREATE, struct.pack("q4088s", 0, b"db")) == ""
-    assert other.run("echo kept >/srv/db/file") == (0, "")
-    server = guest.server
-    number = subvolumes.identify(server.mounted / "storage-pools/fast/custom/default_theirs/db").number
+    server, number = guest.server, _victim(other)
     (tmp_path / "link").symlink_to(server.directory / "storage-pools/fast")
     server.lxc("storage", "create", "plain", "dir", f"source={tmp_path}/link/plain")
     server.lxc("storage", "volume", "create", "plain", "own")

@@ -180,7 +180,8 @@ async def cluster(directory: Path, count: int, routes: Sequence[Route] = ()) -> 
             await _start(directory, nursery, record, records, pair, shown, routes)
             for record, pair in zip(records, own, strict=True)
         ]
-        for site in sites:  # Their logs do not hear each other, and a slow answer would be given up.
+        for site in sites:
+            # The method is replaced since their logs do not hear each other: a slow answer would be given up.
             site.node.log.liveness = lambda: dict.fromkeys(range(1, count + 1), 0.0)  # type: ignore[method-assign]
         try:
             yield sites

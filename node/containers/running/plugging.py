@@ -311,7 +311,7 @@ def _survived(container: str) -> Iterator[None]:
     """Root inside can keep an interface from being taken back. The other devices go all the same."""
     try:
         yield
-    except Exception as error:
+    except (DriverError, OSError) as error:
         logger.warning("an interface has not been taken back", container=container, error=str(error))
 
 
