@@ -85,7 +85,7 @@ class Running:
                 await self.init.wait()
             if self.init.alive and self.groups.keep_frozen:  # Root inside has frozen some of it in a group of its own.
                 with contextlib.suppress(DriverError):
-                    await self.freeze(True)  # Else it would do so again.
+                    await self._has_become(frozen=True)  # Else it would do so again.
                 await reach(self.name, self.groups.kill)
             await self._await_init()
             with trio.move_on_after(_KILL_PATIENCE):
@@ -112,15 +112,26 @@ class Running:
         self.init.signal(signal.SIGRTMIN + 3 if is_systemd else signal.SIGPWR)
 
     async def freeze(self, frozen: bool) -> None:
-        """Stops or continues all of its processes. DriverError when the kernel has not done it in 10 s."""
-        await self._ask_to_freeze(frozen)
+        """Stops or continues all of its processes. DriverError when the kernel has not done it in 10 s: then those that
+        it has stopped go on."""
+        if await self._has_become(frozen):
+            return
+        await self._ask_to_freeze(False)
+        if frozen:
+            raise DriverError(f"Container {self.name} does not freeze: a process waits in the kernel. Try again")
+        raise DriverError(f"Container {self.name} does not thaw")
+
+    async def _has_become(self, frozen: bool) -> bool:
+        """Asks until it is so, or the time is over. Version 1 has no event for it. It also looks at each process only
+        when it is asked, and misses one that is on its way into `vfork`."""
         pauses = iter(_FREEZE_PAUSES)
         with trio.move_on_after(_FREEZE_LIMIT):
-            # Version 1 has no event for it; it takes 0.3 ms (measured).
-            while self.groups.frozen != frozen:  # noqa: ASYNC110
+            await self._ask_to_freeze(frozen)
+            while self.groups.frozen != frozen:
                 await trio.sleep(next(pauses, _FREEZE_PAUSES[-1]))
-            return
-        raise DriverError(f"Container {self.name} does not {'freeze' if frozen else 'thaw'}")
+                await self._ask_to_freeze(frozen)
+            return True
+        return False
 
     async def _ask_to_freeze(self, frozen: bool) -> None:
         """Also for who is cancelled: nobody else would let it go on."""

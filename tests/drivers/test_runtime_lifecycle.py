@@ -155,6 +155,26 @@ async def test_freeze_and_thaw_are_seen_in_its_control_group(runtime: RuntimeHos
     assert not running.alive
 
 
+async def test_one_that_starts_programs_all_the_time_freezes(runtime: RuntimeHost) -> None:
+    """xargs starts them by vfork. Version 1 of control groups misses a process that is on its way into that call."""
+    running = await runtime.start(runtime.configure())
+    assert await runtime.run("c1", "sh", "-c", "(yes | xargs -n 1 /bin/busybox true) >/dev/null 2>&1 &") == (0, "")
+    for _ in range(200):
+        async with running.still():
+            assert running.frozen
+
+
+async def test_one_that_does_not_freeze_goes_on(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Most of its processes would stand still, while it is shown as running."""
+    running = await runtime.start(runtime.configure())
+    monkeypatch.setattr("lxdnode.drivers.runtime.containers._FREEZE_LIMIT", 0.1)
+    with monkeypatch.context() as stuck:
+        stuck.setattr(Groups, "frozen", False)
+        with pytest.raises(DriverError, match="does not freeze"):
+            await running.freeze(True)
+    assert not running.frozen
+
+
 async def test_it_is_found_again_by_a_scan(runtime: RuntimeHost) -> None:
     configuration = runtime.configure()
     running = await runtime.start(configuration)
