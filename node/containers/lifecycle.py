@@ -139,6 +139,8 @@ class Lifecycle:
     async def rename(self, id: str, new: str, author: str) -> None:
         """Gives a stopped container another name, its volume and logs along."""
         async with self.exclusive(id, "rename"), Undo() as undo:
+            if self.runner.live(id) is not None:  # The report of its start may still wait.
+                raise NodeError(rules.NO_RENAME)
             found = self._get(id)
             container = found.container
             rules.rename(Draft(self._node.log.state), id, new)  # For its refusals, before the volume is touched.

@@ -44,6 +44,7 @@ from lxdnode.node.store.documents import Draft, View
 
 DEFAULT_PROFILES = ("default",)
 _NOTHING: Mapping[str, str] = MappingProxyType({})
+NO_RENAME = "Renaming of running container not allowed"
 
 
 @dataclass(frozen=True)
@@ -285,7 +286,7 @@ def rename(draft: Draft, id: str, new: str) -> None:
     container = _get(draft, id)
     check_free(draft, new)
     if is_running(draft, id):
-        raise NodeError("Renaming of running container not allowed")
+        raise NodeError(NO_RENAME)
     draft.unname(KIND, container.name)
     draft.name(KIND, new, id)
     draft.put(CONTAINERS, id, msgspec.structs.replace(container, name=new))

@@ -10,7 +10,7 @@ from lxdnode.node.containers.running.reports import UNREPORTED, Report
 from lxdnode.node.durable import Notes
 from lxdnode.node.store.documents import View
 from lxdnode.raft import recovery
-from tests.cluster.conftest import three_running
+from tests.cluster.conftest import POOL, three_running
 from tests.cluster.test_quorum_meanwhile import Scene
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
@@ -80,3 +80,16 @@ def test_processes_that_were_stored_without_a_quorum_are_known(scene: Scene) -> 
         with pytest.raises(ApiError) as failure:
             member.put(f"{path}/state", {"action": "start", "stateful": True})
         assert ("no existing state" in str(failure.value), member.get(path)["stateful"]) == (False, True)
+
+
+@pytest.mark.parametrize("what", ["name", "pool"])
+def test_a_container_that_was_started_without_a_quorum_keeps_its_place(scene: Scene, what: str) -> None:
+    """By the documents it is stopped until the report has followed."""
+    member, path = scene.member, scene.create(what, config={"security.privileged": "true"})
+    member.post("/1.0/storage-pools", POOL | {"name": f"other-{what}"})
+    body = {"name": "other"} if what == "name" else {"name": what, "migration": True, "pool": "other-pool"}
+    with scene.alone():
+        _change(member, path, "start")
+    with pytest.raises(ApiError, match="running|stopped"):
+        member.post(path, body)
+    assert Path(f"/proc/{member.get(f'{path}/state')['pid']}/root/etc").exists()

@@ -150,6 +150,8 @@ class Moves(Receiving):
         which ends them."""
         await self._node.until_ready()
         async with self._containers.exclusive(id, "move"):
+            if self._containers.runner.live(id) is not None:  # The report of its start may still wait.
+                raise NodeError(move_rules.RUNNING)
             found, snapshots = expand(self._node.store.view(), id), self._data.snapshots(id)
             container, copied = found.container, [] if container_only else snapshots
             await self._check_free(pool, container.name, copied)
