@@ -1,11 +1,17 @@
 """Snapshots, copies, backups and publishing through members that do not hold the container."""
 
 import os
+import shutil
 from collections.abc import Iterator
 
 import pytest
 
-from tests.harness.daemons import ApiError, Cluster
+from lxdnode.node.containers import records
+from lxdnode.node.containers.intents import SNAPSHOTS, SnapshotWork
+from lxdnode.node.durable import Notes
+from lxdnode.node.store.documents import View
+from lxdnode.raft import recovery
+from tests.harness.daemons import ApiError, Cluster, Daemon
 
 pytestmark = pytest.mark.slow
 
@@ -81,3 +87,45 @@ def test_backups_through_any_member(cluster: Cluster, name: str) -> None:
     assert first.get(f"/1.0/containers/{name}")["location"] == "m1"
     assert third.get(f"/1.0/containers/{name}/snapshots") == [f"/1.0/containers/{name}/snapshots/before"]
     assert third.request("GET", f"/1.0/containers/{name}/files?path=/big")[2] == big
+
+
+def _die_in_a_restore(member: Daemon, name: str) -> None:
+    """Leaves the note of a daemon that has begun to restore the only snapshot of a container."""
+    member.get(f"/1.0/containers/{name}")
+    member.kill()
+    view = View(recovery.read(member.directory / "raft").state)
+    container = view.named(records.CONTAINERS, name)[0]
+    [(id, _snapshot)] = view.all(records.SNAPSHOTS, container)
+    Notes(member.directory / "notes").put(SNAPSHOTS, id, SnapshotWork("restore", container, runs=True))
+
+
+def test_a_failed_restore_is_not_repeated_over_newer_files(cluster: Cluster, name: str) -> None:
+    member = cluster[2]
+    member.lxc("snapshot", name, "before")
+    member.patch(f"/1.0/containers/{name}", {"description": "after the snapshot"})
+    _die_in_a_restore(member, name)
+    files = member.directory / f"storage-pools/default/snapshots/{name}/before"
+    away = files.rename(member.directory / "away")
+    member.start().wait_ready()
+    away.rename(files)
+    member.ask("POST", f"/1.0/containers/{name}/files?path=/mark", b"the work of weeks")
+    member.kill()
+    member.start().wait_ready()
+    assert mark(cluster, name) == "the work of weeks"
+
+
+def test_no_restore_is_finished_for_another_member(cluster: Cluster, name: str) -> None:
+    """On Ceph a container is taken over from a member that has died. Here its files are put where it would see them."""
+    former, path = cluster[3], f"/1.0/containers/{name}"
+    former.lxc("snapshot", name, "before")
+    former.patch(path, {"description": "after the snapshot"})
+    _die_in_a_restore(former, name)
+    places = [f"storage-pools/default/{folder}/{name}" for folder in ("containers", "snapshots")]
+    for place in places:
+        shutil.copytree(cluster[2].directory / place, former.directory / place)
+    (file := former.directory / places[0] / "rootfs/mark").write_text("newer")
+    former.start().wait_ready()
+    found = file.read_text(), former.get(path)["description"]
+    for place in places:
+        shutil.rmtree(former.directory / place)
+    assert found == ("newer", "after the snapshot")

@@ -194,14 +194,18 @@ class Snapshots:
     # What a daemon that died has left.
 
     async def finish(self) -> None:
-        """Ends renames and restores that were begun, removes snapshots that are half made or half gone."""
+        """Ends renames and restores that were begun, removes snapshots that are half made or half gone. A restore that
+        fails is given up: the container may be used from now on, and the next daemon would overwrite that."""
         for id, intent in list(self._node.notes.all(SNAPSHOTS, SnapshotWork)):
             try:
                 await self._finish_intent(id, intent)
             except (DriverError, NodeError) as error:
-                logger.error("work of a former daemon is still unfinished", snapshot=id, error=str(error))
-            else:
-                self._forget_intent(id)
+                if intent.work == "rename":
+                    logger.error("work of a former daemon is still unfinished", snapshot=id, error=str(error))
+                    continue
+                name = self._containers.runner.reports.name(intent.container)
+                logger.error("a container may be half restored: restore it again", container=name, error=str(error))
+            self._forget_intent(id)
         for container, owner, id, snapshot in list(
             snapshot_rules.unfinished(self._node.store.view(), self._node.member)
         ):
@@ -216,6 +220,8 @@ class Snapshots:
             owner = self._owner(intent.container)
             snapshot = snapshot_rules.get(self._node.store.view(), intent.container, id)
         except NotFound:
+            return
+        if owner.member != self._node.member:  # It was taken over while this member was away.
             return
         if intent.work == "rename":
             old, new = intent.names
@@ -232,7 +238,7 @@ class Snapshots:
             )
 
     def _forget_intent(self, id: str) -> None:
-        self._node.notes.delete(SNAPSHOTS, id)
+        self._node.notes.delete(SNAPSHOTS, id, durably=True)
 
     async def _forget(self, container: str, id: str) -> None:
         await self._node.forget(lambda draft: snapshot_rules.forget(draft, container, id), "forget snapshot")
