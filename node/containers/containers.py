@@ -12,7 +12,7 @@ from lxdnode.node.containers import logs, rules
 from lxdnode.node.containers.backups.backups import Backups
 from lxdnode.node.containers.boot import Boot
 from lxdnode.node.containers.changes import ContainerChanges
-from lxdnode.node.containers.intents import MOVES, unfinished
+from lxdnode.node.containers.intents import MOVES, forget_taken, unfinished
 from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.migrations.migrations import Migrations
 from lxdnode.node.containers.moves.moves import Moves
@@ -73,6 +73,7 @@ class Containers(Lifecycle):
             self.boot.done.set()
 
     async def _finish(self, nursery: trio.Nursery) -> None:
+        forget_taken(self._node.notes, self._node.store.view(), self._node.member)
         for finish in (
             self._storage.finish,
             self.runner.owners.finish,

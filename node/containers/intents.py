@@ -7,8 +7,10 @@ from typing import Literal
 
 import msgspec
 
+from lxdnode.node.containers.records import CONTAINERS
 from lxdnode.node.durable import Notes
 from lxdnode.node.errors import Unavailable
+from lxdnode.node.store.documents import View
 
 VOLUMES, SHIFTS, CHECKPOINTS, SNAPSHOTS, MOVES = "containers", "owners", "checkpoints", "snapshots", "moves"
 """The kinds of notes. All but those of snapshots bear the id of their container."""
@@ -62,6 +64,16 @@ def unfinished(notes: Notes) -> set[str]:
     """The ids of the containers with which a daemon of before has begun something that is not finished."""
     begun = {id for kind in (CHECKPOINTS, VOLUMES, MOVES, SHIFTS) for id in notes.names(kind)}
     return begun | {intent.container for _, intent in notes.all(SNAPSHOTS, SnapshotWork)}
+
+
+def forget_taken(notes: Notes, view: View, member: int) -> None:
+    """Drops the work on containers that another member has taken over while this one was away: their files have gone on
+    since. Moves and checkpoints stay, as their data lie on this host."""
+    begun = [(kind, id, id) for kind in (VOLUMES, SHIFTS) for id in notes.names(kind)]
+    begun += [(SNAPSHOTS, id, intent.container) for id, intent in notes.all(SNAPSHOTS, SnapshotWork)]
+    for kind, name, id in begun:
+        if (container := view.get(CONTAINERS, id)) is not None and container.member != member:
+            notes.delete(kind, name, durably=True)
 
 
 def check_finished(notes: Notes, id: str) -> None:

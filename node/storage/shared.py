@@ -21,7 +21,7 @@ from lxdnode.node.node import Node
 from lxdnode.node.storage import rules, volume_rules
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import KIND, NOUN, POOLS, Pool
-from lxdnode.node.storage.volume_snapshots import is_being_restored
+from lxdnode.node.storage.volume_snapshots import check_owners, is_being_restored
 from lxdnode.node.store.documents import Draft
 
 logger = structlog.get_logger(__name__)
@@ -127,6 +127,7 @@ class Shared:
             pool, volume = volume_rules.locate(self._node.store.view(), id)
             if is_being_restored(self._node.notes, id):
                 raise NodeError(f'Storage volume "{volume.name}" is being restored: try again after that')
+            check_owners(self._node.notes, id, volume)
             driver = self._pools.driver(pool)
             async with Undo() as undo:
                 try:

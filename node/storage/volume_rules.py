@@ -91,6 +91,14 @@ def locate(view: View, id: str) -> tuple[str, Volume]:
     raise NotFound
 
 
+def locate_own(view: View, id: str, member: int) -> tuple[str, Volume]:
+    """As `locate`, for work on its files. NotFound also when it is being deleted, or another member has taken it."""
+    pool, volume = locate(view, id)
+    if volume.member != member or volume.phase == "deleting":
+        raise NotFound(f"Volume '{volume.name}' has left this member meanwhile")
+    return pool, volume
+
+
 def root_volumes(view: View, pool: str) -> Iterator[Volume]:
     """The root volumes of containers, and of their snapshots as `CT/SNAP`, in a pool on all members."""
     for id, container in view.all(CONTAINERS):

@@ -51,6 +51,16 @@ def is_being_restored(notes: Notes, id: str) -> bool:
     return notes.get(_RESTORES, id, Restore) is not None
 
 
+def check_owners(notes: Notes, id: str, volume: Volume) -> None:
+    """NodeError while a shift of its owners is unfinished. Only the note knows that the files are not as the document
+    says: no copy would have it, and no other member."""
+    if id in notes.names(SHIFTS):
+        raise NodeError(
+            f"The owners of the files in volume '{volume.name}' are half changed: start a container with it on its "
+            "member, which finishes that, or restore a snapshot"
+        )
+
+
 class VolumeSnapshots:
     """Volumes are given by id. Methods raise NodeError, or DriverError with the host's words."""
 
@@ -66,21 +76,11 @@ class VolumeSnapshots:
         async with self._node.locks.hold(id, work):
             if whole:
                 await self._finish_restore(id, self._author)
-                self._check_owners(id)
+                check_owners(self._node.notes, id, self._find(id)[1])
             yield self._find(id)
 
-    def _check_owners(self, id: str) -> None:
-        """Only the note knows that the files are not as the document says, and no copy would have it."""
-        if id in self._node.notes.names(SHIFTS):
-            raise NodeError(
-                f"The owners of the files in volume '{self._find(id)[1].name}' are half changed: start a container "
-                "with it, which finishes that, or restore a snapshot"
-            )
-
     def _find(self, id: str) -> tuple[Driver, Volume]:
-        pool, volume = volume_rules.locate(self._node.store.view(), id)
-        if volume.member != self._node.member or volume.phase == "deleting":
-            raise NotFound(f"Volume '{volume.name}' has left this member meanwhile")
+        pool, volume = volume_rules.locate_own(self._node.store.view(), id, self._node.member)
         return self._pools.driver(pool), volume
 
     async def create(self, id: str, name: str, expires_at: float | None, author: str) -> None:

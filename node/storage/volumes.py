@@ -221,13 +221,13 @@ class Volumes:
         await self.snapshots.finish()
 
     async def _configure_as_documented(self, id: str) -> None:
-        pool, volume = volume_rules.locate(self._node.store.view(), id)
+        pool, volume = volume_rules.locate_own(self._node.store.view(), id, self._node.member)
         driver = self._pools.driver(pool)
         await apply_size(driver, volume)
         await driver.configure_volume(on_host(volume))
 
     async def _name_as_documented(self, id: str, names: tuple[str, str]) -> None:
-        pool, volume = volume_rules.locate(self._node.store.view(), id)
+        pool, volume = volume_rules.locate_own(self._node.store.view(), id, self._node.member)
         driver, right = self._pools.driver(pool), on_host(volume)
         wrong = HostVolume(Kind.CUSTOM, names[right.name == names[0]])
         if not await driver.has_volume(right) and await driver.has_volume(wrong):

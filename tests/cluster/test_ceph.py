@@ -1,6 +1,7 @@
 """Containers and volumes on Ceph, in a cluster whose members all see them (spec/storage.md). Needs the kernel's rbd:
 scripts/uml has it, and scripts/lab, where it takes far longer."""
 
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -196,6 +197,23 @@ def test_a_custom_volume_goes_where_it_is_used(pool: Place) -> None:
     pool.two.delete("/1.0/containers/c2")
     pool.one.put(f"{C1}/state", {"action": "stop", "force": True})
     pool.one.delete(C1)
+    pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
+
+
+def test_a_volume_whose_owners_are_half_changed_stays_with_its_member(pool: Place) -> None:
+    """Only that one knows of it."""
+    pool.one.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
+    stubborn = pool.one.mounted / "storage-pools/shared/custom/default_data/stubborn"
+    stubborn.touch()
+    subprocess.run(["chattr", "+i", stubborn], check=True)
+    disk = {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}
+    for member, name, words in ((pool.one, "c1", "cannot be changed"), (pool.two, "c2", "are half changed")):
+        create(member, "shared", name, pool.fingerprint)
+        url = f"/1.0/containers/{name}"
+        with pytest.raises(ApiError, match=words):
+            member.patch(url, {"devices": member.get(url)["devices"] | {"data": disk}})
+            member.put(f"{url}/state", {"action": "start"})
+        member.delete(url)
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
 
 

@@ -6,8 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from lxdnode.drivers.host.idmap import Entry, encode
 from lxdnode.node.containers import records
-from lxdnode.node.containers.intents import SNAPSHOTS, SnapshotWork
+from lxdnode.node.containers.intents import SHIFTS, SNAPSHOTS, SnapshotWork
+from lxdnode.node.containers.running.owners import Shift
 from lxdnode.node.durable import Notes
 from lxdnode.node.store.documents import View
 from lxdnode.raft import recovery
@@ -112,6 +114,18 @@ def test_a_failed_restore_is_not_repeated_over_newer_files(cluster: Cluster, nam
     member.kill()
     member.start().wait_ready()
     assert mark(cluster, name) == "the work of weeks"
+
+
+def test_no_shift_is_finished_for_another_member(cluster: Cluster, name: str) -> None:
+    """The note would stay, and the owners would be shifted by it when the container comes back."""
+    former = cluster[3]
+    former.get(f"/1.0/containers/{name}")
+    former.kill()
+    id = View(recovery.read(former.directory / "raft").state).named(records.CONTAINERS, name)[0]
+    notes = Notes(former.directory / "notes")
+    notes.put(SHIFTS, id, Shift("[]", encode((Entry(True, True, 100000, 0, 65536),))))
+    former.start().wait_ready()
+    assert notes.names(SHIFTS) == []
 
 
 def test_no_restore_is_finished_for_another_member(cluster: Cluster, name: str) -> None:

@@ -182,8 +182,8 @@ class VolumeOwners:
         return {id for disk in named if (id := volume_rules.find(view, disk, member)) is not None}
 
     def _find(self, id: str) -> tuple[Volume, Path]:
-        """A volume and where it is. NotFound."""
-        pool, volume = volume_rules.locate(self._node.store.view(), id)
+        """A volume of this member and where it is. NotFound."""
+        pool, volume = volume_rules.locate_own(self._node.store.view(), id, self._node.member)
         return volume, self._pools.driver(pool).path(on_host(volume))
 
     async def _fit(self, container: str, id: str, wanted: IdMap) -> None:

@@ -221,8 +221,6 @@ class Snapshots:
             snapshot = snapshot_rules.get(self._node.store.view(), intent.container, id)
         except NotFound:
             return
-        if owner.member != self._node.member:  # It was taken over while this member was away.
-            return
         if intent.work == "rename":
             old, new = intent.names
             await self._rename_volume(owner, new if snapshot.name == old else old, snapshot.name)
