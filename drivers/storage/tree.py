@@ -100,7 +100,7 @@ async def prepare_refill(path: Path) -> None:
 
     All but one name of each file: rsync makes hard links, but never parts them. What lies too deep for it to delete.
     Subvolumes: no tool for files changes read-only ones. DriverError when something is mounted in it."""
-    await trio.to_thread.run_sync(_refuse_mounts, path)
+    await trio.to_thread.run_sync(refuse_mounts, path)
     await trio.to_thread.run_sync(subvolumes.delete_below, path)
     unfit = ("(", "!", "-type", "d", "-links", "+1", "-o", "-path", _LONG, ")")
     await jail.run("find", "/tree", "-xdev", *unfit, "-delete", writes={"/tree": path})
@@ -134,19 +134,20 @@ async def remove(path: Path) -> None:
 
     The root user of a container can make subvolumes of btrfs, which no tool removes with what is in them."""
     if is_directory(path):
-        await trio.to_thread.run_sync(_refuse_mounts, path)
+        await trio.to_thread.run_sync(refuse_mounts, path)
         await trio.to_thread.run_sync(subvolumes.delete_below, path)
         words = ("find", "/tree", "-ignore_readdir_race", "-xdev", "-mindepth", "1", "-delete")
         await jail.run(*words, writes={"/tree": path})
     _remove_emptied(path)
 
 
-def _refuse_mounts(path: Path) -> None:
-    """The tools would remove the files of a mount: find goes into one of the same file system, and rsync into all."""
+def refuse_mounts(path: Path) -> None:
+    """DriverError when something is mounted in a tree. Its files would be removed or shifted with the others: find goes
+    into a mount of the same file system, and rsync and a shift into all. Blocks."""
     real = path.resolve()
     for point, _source in mountinfo.mounts():
         if point != real and point.is_relative_to(real):
-            raise DriverError(f"The files in {path} cannot be removed: something is mounted on {point}")
+            raise DriverError(f"The files in {path} cannot be changed: something is mounted on {point}")
 
 
 def _remove_emptied(path: Path) -> None:

@@ -76,6 +76,24 @@ async def test_what_is_mounted_in_a_volume_keeps_its_files(
     assert "is mounted" in str(refusal.value)
 
 
+def test_what_is_mounted_in_a_volume_keeps_its_owners(guest: Guest, outside: Outside) -> None:
+    """The shift of the volume gave them to the container."""
+    server = guest.server
+    server.lxc("storage", "volume", "create", "default", "own")
+    guest.plug(data={"type": "disk", "pool": "default", "source": "own", "path": "/srv"})
+    place = server.directory / "storage-pools/default/custom/default_own/mnt"
+    run("mount", "--mkdir", "--bind", str(outside.path), str(place))
+    try:
+        refusal = server.lxc("start", guest.name, check=False).stderr
+    finally:
+        run("umount", str(place))
+    assert (outside.path / "secret").stat().st_uid == 0
+    assert b"is mounted" in refusal
+    guest.power("start")
+    server.lxc("delete", "--force", guest.name)
+    server.lxc("storage", "volume", "delete", "default", "own")
+
+
 def test_a_directory_that_stays_does_not_end_each_daemon(guest: Guest) -> None:
     """The deletion is tried again at each start."""
     server = guest.server

@@ -76,6 +76,7 @@ class Shifts:
                 await self._shift(id, path, before, after)
 
     async def _shift(self, id: str, path: Path, old: IdMap, new: IdMap, begun: Shift | None = None) -> None:
+        await trio.to_thread.run_sync(tree.refuse_mounts, path)
         read_only = begun.read_only if begun else await trio.to_thread.run_sync(nesting.read_only, path)
         self._node.notes.put(self._kind, id, Shift(encode(old), encode(new), read_only))
         await trio.to_thread.run_sync(nesting.set_read_only, path, read_only, False)
