@@ -21,6 +21,7 @@ from lxdnode.drivers.devices.device import Part
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import parcels
 from lxdnode.drivers.host.apparmor import AppArmor
+from lxdnode.drivers.host.idmap import IdMap, to_host
 from lxdnode.drivers.runtime.configure import Nic
 from lxdnode.drivers.runtime.containers import Running, Target
 from lxdnode.drivers.runtime.reach import reach
@@ -58,7 +59,19 @@ class Paths:
         self.logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.devices.parent.mkdir(mode=0o711, exist_ok=True)
         self.devices.mkdir(exist_ok=True)
+        os.chown(self.devices, 0, 0)
         self.devices.chmod(0o700)
+
+    @contextmanager
+    def passable(self, idmap: IdMap) -> Iterator[None]:
+        """Lets the container's root pass to what is kept for its devices during the block. It never owns the directory:
+        by `raw.idmap` it may be an account of the host, and the host's root believes what lies there."""
+        os.chown(self.devices, 0, to_host(idmap, 0, 0)[1])
+        self.devices.chmod(0o710)
+        try:
+            yield
+        finally:
+            self.devices.chmod(0o700)
 
     def forget_run(self) -> None:
         """Removes the notes of a container that has ended, half written ones too."""

@@ -3,7 +3,6 @@
 Owns the order and the comparison of what is in a container with what its documents want; refuses to know any type of
 device (drivers/devices does) and to hold locks of operations."""
 
-import os
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager
@@ -20,7 +19,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.forwarder import Forward
 from lxdnode.drivers.devices.registry import DEVICE_TYPES
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host.idmap import IdMap, can_map, has_map, of_container, to_host
+from lxdnode.drivers.host.idmap import IdMap, can_map, has_map, of_container
 from lxdnode.drivers.runtime import checkpoint, configure, mounts
 from lxdnode.drivers.runtime.configure import Access, Mount, Nic
 from lxdnode.drivers.runtime.containers import Runtime
@@ -53,8 +52,6 @@ class Plugging:
 
     def prepare(self, found: Expanded) -> dict[str, Plugged]:
         """Makes what the host must have for the devices of a container that is about to start. Blocks. DriverError."""
-        # What lies there is for the container alone, and has its modes: no other account of the host may come to it.
-        os.chown(self._paths(found).devices, *to_host(found.idmap, 0, 0))
         plugged: dict[str, Plugged] = {}
         for plug in self._plugs(found, bool(found.idmap)):
             plugged[plug.name] = Plugged(dict(plug.entry), _start(plug))
