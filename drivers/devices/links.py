@@ -192,6 +192,8 @@ def restore(nic: Nic) -> None:
     """Gives an interface of the host its own name, MAC address and MTU again, whoever brought it back from a container:
     liblxc leaves it the container's address, and the kernel its name as well. Nothing for other interfaces, and when it
     is not there. DriverError."""
+    if nic.type == "phys" and nic.identity:
+        _remove_false(nic)
     if nic.before is None:
         _forget_port(nic)
         return
@@ -202,6 +204,18 @@ def restore(nic: Nic) -> None:
                     _reset(kernel, link, nic.link, nic.before)
     except NetlinkError as error:
         raise DriverError(f"Interface {nic.link} is not as it was before {nic.name}: {error.args[-1]}") from None
+
+
+def _remove_false(nic: Nic) -> None:
+    """liblxc brings back whatever has the number of the host's interface, and gives it that one's name. Root inside may
+    have made it, to hear what the host says there. One of another kind is not the host's."""
+    try:
+        with _kernel() as kernel:
+            for link in (link for link in kernel.get_links() if link.get_attr("IFLA_IFNAME") == nic.link):
+                if (kind := _kind(link)) and not nic.identity.startswith(f"{kind} "):
+                    kernel.link("del", index=link["index"])
+    except NetlinkError as error:
+        raise DriverError(f"A false interface {nic.link} cannot be removed: {error.args[-1]}") from None
 
 
 def _forget_port(nic: Nic) -> None:
@@ -233,11 +247,15 @@ def describe(interface: str) -> tuple[str, Own]:
         return _identity(link), Own(hwaddr, mtu, link["state"] == "up")
 
 
+def _kind(link: Any) -> Any:
+    """Such as `veth`; None for hardware."""
+    return link.get_attr("IFLA_LINKINFO") and link.get_attr("IFLA_LINKINFO").get_attr("IFLA_INFO_KIND")
+
+
 def _identity(link: Any) -> str:
-    kind = link.get_attr("IFLA_LINKINFO") and link.get_attr("IFLA_LINKINFO").get_attr("IFLA_INFO_KIND")
     # Functions of some cards have no address for good, but a place on their bus.
     place = link.get_attr("IFLA_PERM_ADDRESS") or link.get_attr("IFLA_PARENT_DEV_NAME")
-    return f"{kind} {place} {link.get_attr('IFLA_LINK')}"
+    return f"{_kind(link)} {place} {link.get_attr('IFLA_LINK')}"
 
 
 def _find_own(inside: Any, nic: Nic, host: int) -> list[int]:

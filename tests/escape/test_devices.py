@@ -227,3 +227,23 @@ def test_an_interface_that_goes_back_to_the_host_is_the_hosts(guest: Guest) -> N
         assert "00:16:3e:00:00:77" in run(*host, "ip", "link", "show", "own0")
     finally:
         run(*host, "ip", "link", "del", "own1", check=False)
+
+
+def test_liblxc_brings_the_host_no_interface_that_root_inside_has_made(guest: Guest) -> None:
+    """At the end it takes whatever has the number of the host's one, and gives it that name."""
+    host = host_of(guest.server).enter
+    run(*host, "ip", "link", "add", "below0", "type", "veth", "peer", "name", "below1")
+    run(*host, "ip", "link", "add", "link", "below0", "name", "own0", "type", "macvlan", "mode", "bridge")
+    guest.plug(own={"type": "nic", "nictype": "physical", "parent": "own0", "name": "phys0"})
+    guest.power("start")
+    init = guest.server.get(f"{guest.url}/state")["pid"]
+    inside = ["nsenter", "-t", str(init), "--user", "--net", "--"]
+    number = run(*inside, "ip", "-o", "link", "show", "phys0").partition(":")[0]
+    with subprocess.Popen([*inside, "unshare", "--net", "cat"], stdin=subprocess.PIPE) as keeper:
+        within(5, "it has a network", lambda: _network(keeper.pid) not in (_network("self"), _network(init)))
+        run(*inside, "ip", "link", "del", "phys0")
+        run(*inside, *f"ip link add false0 index {number} type veth peer name ear netns {keeper.pid}".split())
+        guest.power("stop")
+        found = run(*host, "ip", "link")
+    run(*host, "ip", "link", "del", "below0")
+    assert "own0" not in found
