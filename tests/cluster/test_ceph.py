@@ -213,7 +213,8 @@ def test_a_volume_whose_owners_are_half_changed_stays_with_its_member(pool: Plac
         with pytest.raises(ApiError, match=words):
             member.patch(url, {"devices": member.get(url)["devices"] | {"data": disk}})
             member.put(f"{url}/state", {"action": "start"})
-        member.delete(url)
+    for name in ("c1", "c2"):
+        pool.one.delete(f"/1.0/containers/{name}")
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
 
 
