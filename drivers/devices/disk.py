@@ -74,7 +74,7 @@ def _start(plug: Plug) -> list[Part]:
     elif _reaches_others(plug):
         idmap.mount(source, plug.keep("disk"), idmap.UNCHANGED, read_only)
         source = plug.keep("disk")
-    elif plug.idmap and (read_only or (source.is_dir() and not recursive and not plug.path)):
+    elif plug.idmap and (read_only or (source.is_dir() and not recursive)):
         mounts.hold(source, plug.keep("disk"), recursive, read_only)
         source = plug.keep("disk")
     if recursive and not source.is_dir():

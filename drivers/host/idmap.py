@@ -41,6 +41,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 IdMap = tuple[Entry, ...]
 _MAP = msgspec.json.Decoder(tuple[Entry, ...])
+_NO_ACCOUNT = 65535
 _MOST = 2 * 340
 """Entries that the kernel takes, for users and for groups."""
 
@@ -110,6 +111,17 @@ def to_host(entries: IdMap, uid: int, gid: int) -> tuple[int, int]:
 def to_container(entries: IdMap, uid: int, gid: int) -> tuple[int, int]:
     """The container's ids of a user and group of the host; 65534 (nobody) for those that are not mapped."""
     return _shift(entries, uid, "Isuid", False), _shift(entries, gid, "Isgid", False)
+
+
+def unused_ids(entries: IdMap) -> tuple[int, int]:
+    """A user and a group of the host that a map holds, and that are no account's: those of the id 65535 inside, which
+    is -1 to old programs, or of the highest below it. Root's for the empty map."""
+
+    def highest(kind: str) -> int:
+        ends = (one.Nsid + one.Maprange - 1 for one in entries if getattr(one, kind) and one.Nsid <= _NO_ACCOUNT)
+        return min(max(ends, default=0), _NO_ACCOUNT)
+
+    return to_host(entries, highest("Isuid"), highest("Isgid"))
 
 
 def holds(entries: IdMap, uid: int) -> bool:

@@ -280,14 +280,14 @@ class Runtime:
 @asynccontextmanager
 async def _mounted(configuration: Configuration, restored: bool) -> AsyncIterator[Configuration]:
     """A configuration whose file systems the host has mounted meanwhile, where liblxc's own mounts would not do: it
-    maps no owners for processes that are restored, and what it makes read-only could be made writable again from inside
-    (see mounts.py)."""
+    looks for them as the container's root, who may not enter a pool; it maps no owners for processes that are restored;
+    and what it makes read-only could be made writable again from inside (see mounts.py)."""
     idmap, parts = configuration.idmap, list(configuration.parts)
-    entries = await trio.to_thread.run_sync(_map_of_root, configuration)
     async with AsyncExitStack() as stack:
-        if idmap and ((restored and entries) or entries == UNCHANGED or configuration.readonly):
+        if idmap:
+            entries = await _map_of_root(configuration, restored)
             rootfs = await _mount(stack, configuration, "rootfs", configuration.rootfs, entries, configuration.readonly)
-            configuration = replace(configuration, rootfs=rootfs, idmapped=False)
+            configuration = replace(configuration, rootfs=rootfs, idmapped=configuration.idmapped and not entries)
         for number, part in enumerate(parts):
             if not (idmap and isinstance(part, Mount)):
                 continue
@@ -300,12 +300,13 @@ async def _mounted(configuration: Configuration, restored: bool) -> AsyncIterato
         yield replace(configuration, parts=tuple(parts))
 
 
-def _map_of_root(configuration: Configuration) -> IdMap:
-    """A root that has come shifted is mounted with a map too, which changes nothing: through a plain mount of btrfs,
-    root inside could remove subvolumes of other volumes by their numbers. Blocks for some ms."""
+async def _map_of_root(configuration: Configuration, restored: bool) -> IdMap:
+    """By which the host mounts the root of an unprivileged container. None where liblxc maps the owners, which needs no
+    process for it. A root that has come shifted gets a map too, which changes nothing: through a plain mount of btrfs,
+    root inside could remove subvolumes of other volumes by their numbers."""
     if configuration.idmapped:
-        return configuration.idmap
-    return UNCHANGED if configuration.idmap and can_map(configuration.rootfs) else ()
+        return configuration.idmap if restored or configuration.readonly else ()
+    return UNCHANGED if await trio.to_thread.run_sync(can_map, configuration.rootfs) else ()
 
 
 async def _mount(

@@ -3,18 +3,16 @@
 Owns what is made of which volume; refuses to decide what is allowed (`rules.py`), and to handle custom volumes
 (`volumes.py`)."""
 
-import os
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, suppress
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from pathlib import Path
 
 import trio
 
-from lxdnode.drivers.host.idmap import IdMap, to_host
 from lxdnode.drivers.images.unpack import unpack
 from lxdnode.drivers.storage.base import POOLS as POOLS_FOLDER
-from lxdnode.drivers.storage.base import ImageContent, Kind, Still, Volume, pool_opened, root_of
+from lxdnode.drivers.storage.base import ImageContent, Kind, Still, Volume, root_of
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers.records import Container
 from lxdnode.node.errors import Invalid, NodeError
@@ -38,7 +36,6 @@ from lxdnode.node.storage.volume_migrations import VolumeMigrations
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.documents import Draft, View
 
-_MODE = 0o711
 _ASK_LIMIT = 2.0
 """Seconds in which another member is to say what unknown data it has."""
 
@@ -299,19 +296,3 @@ class Storage(Pools):
     async def make_ready(self, pool: str, name: str) -> None:
         """Has the volume of a container that is about to start ready, where that was not so."""
         await self.driver(pool).make_ready(Volume(Kind.CONTAINER, name))
-
-    @contextmanager
-    def passable(self, container: Container, devices: Mapping[str, Mapping[str, str]], idmap: IdMap) -> Iterator[None]:
-        """Lets the root user of an unprivileged container pass to its volumes during the block. DriverError.
-
-        The mode of its own volume may have come with the files, from a server that goes another way."""
-        if not idmap:
-            yield
-            return
-        volume = self.container_path(container.pool, container.name)
-        os.chown(volume, 0, 0)
-        volume.chmod(_MODE)
-        with ExitStack() as stack:
-            for pool in {one["pool"] for one in devices.values() if one.get("type") == "disk" and one.get("pool")}:
-                stack.enter_context(pool_opened(self.driver(pool).mount_point, to_host(idmap, 0, 0)[1]))
-            yield

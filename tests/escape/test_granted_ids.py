@@ -1,5 +1,6 @@
 """An account of the host whose ids `raw.idmap` gives to the root user of a container."""
 
+import os
 import subprocess
 
 import pytest
@@ -30,3 +31,17 @@ def test_it_has_the_host_write_no_file(granted: Guest, outside: Outside) -> None
     granted.power("stop")
     assert secret.read_text() == outside.secret
     assert not read
+
+
+def test_it_comes_near_no_volume_while_its_container_starts(granted: Guest, outside: Outside) -> None:
+    """A program that root in a container makes set-user-id belongs to the host's root on the disk. The pool was open to
+    the account during a start. The hook stands for a process of the account that comes in time."""
+    state, seen = granted.server.directory, outside.path / "seen"
+    seen.mkdir()
+    os.chown(seen, ACCOUNT, ACCOUNT)
+    places = f"{granted.rootfs}/bin {state}/devices/{granted.name}/."
+    look = f"for place in {places}; do test -e $place && echo $place; done >{seen}/places; true"
+    hook = f"lxc.hook.start-host = setpriv --reuid {ACCOUNT} --regid {ACCOUNT} --clear-groups sh -c '{look}'"
+    granted.server.patch(granted.url, {"config": {"raw.lxc": hook}})
+    granted.power("start")
+    assert (seen / "places").read_text() == ""

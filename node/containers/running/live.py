@@ -21,7 +21,7 @@ from lxdnode.drivers.devices.device import Part
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import parcels
 from lxdnode.drivers.host.apparmor import AppArmor
-from lxdnode.drivers.host.idmap import IdMap, to_host
+from lxdnode.drivers.host.idmap import IdMap, unused_ids
 from lxdnode.drivers.runtime.configure import Nic
 from lxdnode.drivers.runtime.containers import Running, Target
 from lxdnode.drivers.runtime.reach import reach
@@ -64,14 +64,13 @@ class Paths:
 
     @contextmanager
     def passable(self, idmap: IdMap) -> Iterator[None]:
-        """Lets the container's root pass to what is kept for its devices during the block. It never owns the directory:
-        by `raw.idmap` it may be an account of the host, and the host's root believes what lies there."""
-        os.chown(self.devices, 0, to_host(idmap, 0, 0)[1])
-        self.devices.chmod(0o710)
+        """Lets the container's root pass to what is kept for its devices during the block. It may enter all that
+        belongs to ids of its container. Rejected: its own ids, which `raw.idmap` can make those of an account."""
+        os.chown(self.devices, *unused_ids(idmap))
         try:
             yield
         finally:
-            self.devices.chmod(0o700)
+            os.chown(self.devices, 0, 0)
 
     def forget_run(self) -> None:
         """Removes the notes of a container that has ended, half written ones too."""

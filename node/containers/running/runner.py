@@ -128,7 +128,7 @@ class Runner(LiveContainers):
             save_plugged(paths.plugged, plugged)
             paths.starting.touch()
             state = await self.checkpoints.kept(id, configuration.parts, undo, held) if stateful else None
-            with self._storage.passable(found.container, found.devices, found.idmap), paths.passable(found.idmap):
+            with paths.passable(found.idmap):
                 running = await self.runtime.start(configuration, paths.configuration, state)
             live = Live(running, found, plugged, listening)
             live.pausing = held
