@@ -28,6 +28,12 @@ def size_of(config: Mapping[str, str]) -> int:
     return size + -size % _BOUNDARY
 
 
+def measure(volume: Path) -> int:
+    """Bytes that the disk has."""
+    with _opened(volume, os.O_RDONLY) as file:
+        return os.fstat(file).st_size
+
+
 async def grow(volume: Path, size: int) -> None:
     """Has the disk there, with `size` bytes at least. It is never cut: nobody knows what its end holds."""
     if size >= 1 << 63:

@@ -82,13 +82,14 @@ def rename(draft: Draft, volume: str, name: str, new: str) -> None:
     change(draft, volume, [find(draft, volume, name)[0]], name=new)
 
 
-def note_restored(draft: Draft, volume: str, snapshot: VolumeSnapshot) -> None:
+def note_restored(draft: Draft, volume: str, snapshot: VolumeSnapshot, disk: int) -> None:
     """Writes that the files of a volume have the owners of a snapshot's. Its other keys stay, as with LXD, but for the
-    size of a disk that a refresh has made larger."""
+    size of a disk that a refresh has made larger. `disk`: the bytes that it has now, 0 for a volume of files. Rejected:
+    the `size` of the snapshot, which another server may have chosen."""
     pool, record = volume_rules.locate(draft, volume)
     config = with_maps(record.config, snapshot.config)
-    if record.is_block and size_of(snapshot.config) > size_of(config):
-        config["size"] = str(size_of(snapshot.config))
+    if disk > size_of(config):
+        config["size"] = str(disk)
     draft.put(VOLUMES, volume, msgspec.structs.replace(record, config=config), str(draft.find(KIND, pool)))
 
 

@@ -15,7 +15,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import keys
+from lxdnode.drivers.storage import block, keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.durable import Notes
@@ -160,9 +160,10 @@ class VolumeSnapshots:
                 f"is tried again each minute: {error}"
             ) from error
         self._node.notes.delete(SHIFTS, id, durably=True)
+        disk = block.measure(driver.path(on_host(volume))) if volume.is_block else 0
 
         def write(draft: Draft) -> None:
-            snapshot_rules.note_restored(draft, id, snapshot)
+            snapshot_rules.note_restored(draft, id, snapshot, disk)
             snapshot_rules.change(draft, id, restore.gained, phase="created")
             left = [one for one in restore.lost if draft.get(VOLUME_SNAPSHOTS, one, id)]
             snapshot_rules.change(draft, id, left, phase="deleting")

@@ -1,0 +1,67 @@
+"""Another server sends a block volume, and says what it likes of its size."""
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+import trio
+from trio_websocket import wrap_client_stream
+
+from lxdnode.node.migration.messages import BLOCK, Header, Snapshot, encode_header
+from tests.harness.daemons import Daemon
+
+pytestmark = pytest.mark.slow
+VOLUMES = "/1.0/storage-pools/default/volumes/custom"
+DISK = f"{VOLUMES}/disk"
+SIZE = 8192
+CLAIMS = pytest.mark.parametrize("claim", [(1 << 63) - 1, 1 << 62])
+
+
+@pytest.fixture(autouse=True)
+def without_disk(server: Daemon) -> Iterator[None]:
+    yield
+    server.delete(DISK)
+
+
+async def _send(server: Daemon, made: dict[str, Any], header: Header) -> None:
+    async with AsyncExitStack() as opened, trio.open_nursery() as nursery:
+        sockets = {}
+        for name, secret in made["metadata"].items():
+            connected: Any = await opened.enter_async_context(await trio.open_unix_socket(str(server.socket)))
+            path = f"/1.0/operations/{made['id']}/websocket?secret={secret}"
+            sockets[name] = await wrap_client_stream(nursery, connected, "lxd", path)
+        await sockets["control"].send_message(encode_header(header))
+        await sockets["control"].get_message()
+        for _disk in range(len(header.snapshots) + 1):
+            await sockets["fs"].send_message(b"x" * SIZE)
+            await sockets["fs"].send_message("")
+        await sockets["control"].get_message()
+        nursery.cancel_scope.cancel()
+
+
+def arrive(server: Daemon, size: int, snapshots: Sequence[Snapshot] = ()) -> None:
+    """Makes or refreshes `disk` of small disks. `size`: what the client has read at the other server."""
+    source = {"type": "migration", "mode": "push", "refresh": True}
+    wanted = {"name": "disk", "content_type": "block", "config": {"size": str(size)}, "source": source}
+    made = json.loads(server.request("POST", VOLUMES, wanted)[2])["metadata"]
+    trio.run(_send, server, made, Header(BLOCK, snapshots=tuple(snapshots)))
+    assert server.get(f"/1.0/operations/{made['id']}/wait")["err"] == ""
+
+
+@CLAIMS
+def test_a_restore_does_not_believe_the_size_that_a_snapshot_says(server: Daemon, claim: int) -> None:
+    """The volume got it for good. With the largest one, no daemon started after the next restore."""
+    arrive(server, SIZE, [Snapshot("old", {"size": str(claim)})])
+    for _time in range(2):
+        server.put(DISK, {"restore": "old"})
+    assert server.get(DISK)["config"]["size"] == str(SIZE)
+
+
+@CLAIMS
+def test_a_refresh_makes_a_disk_no_larger_than_what_has_come(server: Daemon, claim: int) -> None:
+    arrive(server, SIZE)
+    for _time in range(2):
+        arrive(server, claim)
+    assert server.get(DISK)["config"]["size"] == str(SIZE)
