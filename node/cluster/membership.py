@@ -4,17 +4,19 @@ Owns the steps of each; the rules are in `members/rules.py`, the two sides of a 
 
 import ssl
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import msgspec
 import structlog
 import trio
 
+from lxdnode.node.cluster import remains
 from lxdnode.node.cluster.accept import Accepted, check_certificate, check_entities, check_same, neighbours
 from lxdnode.node.cluster.join import Join, JoinRequest
 from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.refetch import Refetching
 from lxdnode.node.cluster.sessions import Sessions
-from lxdnode.node.errors import Invalid, NodeError, Unavailable
+from lxdnode.node.errors import Invalid, NodeError, TooLarge, Unavailable
 from lxdnode.node.members import rules
 from lxdnode.node.members.callers import Peer
 from lxdnode.node.members.joiner import Joiner
@@ -256,18 +258,24 @@ class Membership:
         )
         await self._until(lambda: not self._votes(leaving.number), f"{leaving.name} did not give up its vote")
 
-        def rule(draft: Draft) -> None:
+        def rule(draft: Draft, *, with_all: bool = True) -> None:
             rules.remove(draft, leaving)
             for noun in self._nouns:
                 if not force:
                     noun.check_removable(draft, leaving.number)  # Something may have been made there meanwhile.
-                noun.remove_member(draft, leaving.number)
+                if with_all:
+                    noun.remove_member(draft, leaving.number)
             if renewed is not None:
                 rules.show(draft, renewed)
 
         renewed, before = self._other_pair(leaving) if force else None, node.store.view()
-        await node.store.transact(rule, author=author, request="remove member")
-        self._nouns.containers.give_up(before)
+        try:
+            await node.store.transact(rule, author=author, request="remove member")
+        except TooLarge:  # Its rights end however much it holds.
+            await node.store.transact(partial(rule, with_all=False), author=author, request="remove member", waits=True)
+            await remains.forget(node, self._nouns, leaving.number)
+        else:
+            self._nouns.containers.give_up(before)
 
     async def _keep(self, number: int, author: str) -> None:
         """After a removal that failed: who is leaving would never vote again."""
@@ -281,10 +289,12 @@ class Membership:
             self._node.notes.delete(_REMOVALS, str(number))
 
     async def end_removals(self, own: Log) -> None:
-        """Makes members as before whose removal a daemon of before has begun and not ended."""
+        """Makes members as before whose removal a daemon of before has begun and not ended. Of those that it
+        has removed, the documents may be left."""
         await own.caught_up()
         async with self._node.locks.hold("removal", "keep"):
             for number in self._node.notes.names(_REMOVALS):
+                await remains.forget(self._node, self._nouns, int(number))
                 await self._keep(int(number), f"member:{self._node.member}")
 
     def _other_pair(self, leaving: Member) -> KeyPair | None:

@@ -24,6 +24,7 @@ from lxdnode.node.containers.running import checks
 from lxdnode.node.containers.running.live import Live
 from lxdnode.node.containers.running.runner import Runner
 from lxdnode.node.containers.snapshots import checkpoints
+from lxdnode.node.containers.snapshots.rules import thin_out
 from lxdnode.node.containers.source import Image, Migration, Origin
 from lxdnode.node.errors import NodeError
 from lxdnode.node.images.images import Images
@@ -377,7 +378,8 @@ class Lifecycle:
 
     async def forget(self, id: str) -> None:
         """Removes the documents of a container whose data have gone."""
-        await self._node.forget(partial(rules.forget, id=id), f"forget container {self.runner.reports.name(id)}")
+        for rule in thin_out(self._node.store.view(), id, partial(rules.forget, id=id)):
+            await self._node.forget(rule, f"forget container {self.runner.reports.name(id)}")
 
     def _get(self, id: str) -> Expanded:
         return expand(self._node.store.view(), id)

@@ -5,7 +5,7 @@ Owns how records become bytes and back, and the bookkeeping of names, references
 
 import re
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from typing import Any, Generic, TypeVar, get_args, get_origin
 
@@ -120,6 +120,7 @@ def names_group(kind: str) -> str:
     return f"{PROJECT}/{kind}"
 
 
+_PIECE = 200
 _NO_NAME = re.compile(r"^$|[\x00-\x1f\x7f]|(^|/)\.{0,2}/|(^|/)\.{1,2}$|[^/]{201}")
 """Finds what cannot stand in the path of a URL, or become the name of a file. One slash at the end can: aliases of
 images have it."""
@@ -271,6 +272,12 @@ class Draft(View):
             writes=tuple(_write(key, value) for key, value in self._writes.items()),
             events=tuple(self._events),
         )
+
+
+def in_pieces(ids: Iterable[str]) -> list[list[str]]:
+    """Ids in lists, for each of which one transaction can delete a few documents with the longest names."""
+    found = sorted(ids)
+    return [found[first : first + _PIECE] for first in range(0, len(found), _PIECE)]
 
 
 def _write(key: tuple[str, str, str], value: bytes | None) -> Put | Delete:

@@ -267,3 +267,28 @@ def _login(secret: str) -> str:
     until = datetime.now(UTC).replace(tzinfo=None) + timedelta(hours=1)
     caveat = checkers.declared_caveat("username", "eve")
     return cookie([oven.macaroon(bakery.LATEST_VERSION, until, [caveat], [bakery.LOGIN_OP]).macaroon])
+
+
+def hoard(member: Daemon) -> str:
+    """Makes a container with more snapshots than one change of the store can delete; returns its URL."""
+    url = f"/1.0/containers/{'c' * 63}"
+    member.post(f"/1.0/containers?target={member.name}", {"name": "c" * 63, "source": {"type": "none"}})
+    for number in range(400):
+        member.post(f"{url}/snapshots", {"name": f"{number:0190}"})
+    return url
+
+
+def test_a_container_is_deleted_however_many_snapshots_it_has(three: Cluster) -> None:
+    three[1].delete(hoard(three[3]))
+    assert three[2].get("/1.0/containers") == []
+
+
+def test_a_member_is_removed_by_force_however_much_it_holds(three: Cluster) -> None:
+    """All its documents were to go in one change, which the store refused: it stayed a member, with all rights."""
+    hoard(three[3])
+    three[3].lxc("storage", "volume", "create", "default", "lost", "--target", "m3")
+    three[3].lxc("storage", "volume", "snapshot", "default", "lost")
+    three[1].delete("/1.0/cluster/members/m3?force=1")
+    assert len(three[2].get("/1.0/cluster/members")) == 2
+    assert three[2].get("/1.0/containers") == []
+    assert three[2].get("/1.0/storage-pools/default/volumes") == []

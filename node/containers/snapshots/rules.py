@@ -5,7 +5,8 @@ Owns their names, phases and LXD's words; refuses to touch the host, and to writ
 
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 
 import msgspec
 
@@ -25,7 +26,7 @@ from lxdnode.node.containers.volatile import split
 from lxdnode.node.errors import AlreadyExists, NodeError, NotFound
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.storage.snapshot_rules import check_name, name_after
-from lxdnode.node.store.documents import Draft, View
+from lxdnode.node.store.documents import Draft, View, in_pieces
 
 KIND = "snapshot"
 """Names of this kind are `CT/SNAP`."""
@@ -198,6 +199,19 @@ def forget_all(draft: Draft, container: str) -> None:
     """Deletes the documents of all snapshots of a container that goes."""
     for id in sorted(draft.documents(SNAPSHOTS.name, container)):
         forget(draft, container, id)
+
+
+def thin_out(view: View, container: str, last: Callable[[Draft], None]) -> Iterator[Callable[[Draft], None]]:
+    """Rules, each for a transaction of its own, that leave of a container which goes no more snapshots than
+    `forget_all` can delete in one; then the `last`, which does that."""
+
+    def forget_some(ids: list[str], draft: Draft) -> None:
+        for id in ids:
+            forget(draft, container, id)
+
+    for ids in in_pieces(view.documents(SNAPSHOTS.name, container))[1:]:
+        yield partial(forget_some, ids)
+    yield last
 
 
 def follow(draft: Draft, container: str, old: str, new: str) -> None:

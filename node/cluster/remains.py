@@ -1,0 +1,61 @@
+"""What the documents say of a member that was removed, where that is too much for the change which has removed it.
+
+Owns that it goes piece by piece, after the member's rights have ended; refuses to touch any host."""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import structlog
+
+from lxdnode.node.cluster.nouns import Nouns
+from lxdnode.node.containers import rules as container_rules
+from lxdnode.node.containers.records import CONTAINERS
+from lxdnode.node.containers.snapshots import rules as snapshot_rules
+from lxdnode.node.errors import NodeError
+from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.node import Node
+from lxdnode.node.storage import volume_rules
+from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES
+from lxdnode.node.store.documents import Draft, View, in_pieces
+
+logger = structlog.get_logger(__name__)
+Rule = Callable[[Draft], None]
+
+
+async def forget(node: Node, nouns: Nouns, number: int) -> None:
+    """Drops what is left of a member; nothing unless it was removed. A failure is logged: its rights have ended."""
+    before = node.store.view()
+    member = before.get(MEMBERS, str(number))
+    if member is None or member.phase != "removed":
+        return
+    rest: list[Rule] = [partial(noun.remove_member, number=number) for noun in nouns]
+    try:
+        for rule in [*_containers(before, number), *_volumes(before, number), *rest]:
+            await node.store.insist(rule, author=f"member:{node.member}", request=f"forget member {member.name}")
+    except NodeError as error:
+        logger.error("documents of a removed member stay", member=member.name, error=str(error))
+    nouns.containers.give_up(before)
+
+
+def _containers(view: View, number: int) -> Iterator[Rule]:
+    def unless_taken_over(id: str, rule: Rule, draft: Draft) -> None:
+        if (found := draft.get(CONTAINERS, id)) and found.member == number:
+            rule(draft)
+
+    for id in (id for id, container in view.all(CONTAINERS) if container.member == number):
+        for rule in snapshot_rules.thin_out(view, id, partial(container_rules.forget, id=id)):
+            yield partial(unless_taken_over, id, rule)
+
+
+def _volumes(view: View, number: int) -> Iterator[Rule]:
+    def unless_taken_over(pool: str, id: str, snapshots: list[str], draft: Draft) -> None:
+        if (found := draft.get(VOLUMES, id, pool)) and found.member == number:
+            for snapshot in snapshots:
+                draft.delete(VOLUME_SNAPSHOTS, snapshot, id)
+            if not draft.documents(VOLUME_SNAPSHOTS.name, id):
+                volume_rules.forget(draft, pool, id)
+
+    for pool, _record in view.all(POOLS):
+        for id in (id for id, volume in view.all(VOLUMES, pool) if volume.member == number):
+            for snapshots in in_pieces(view.documents(VOLUME_SNAPSHOTS.name, id)) or [[]]:
+                yield partial(unless_taken_over, pool, id, snapshots)
