@@ -7,7 +7,6 @@ from functools import partial
 import structlog
 import trio
 
-from lxdnode.drivers.errors import DriverError
 from lxdnode.node.containers import logs, rules
 from lxdnode.node.containers.backups.backups import Backups
 from lxdnode.node.containers.boot import Boot
@@ -84,8 +83,8 @@ class Containers(Lifecycle):
         ):
             try:
                 await finish()
-            except (DriverError, NodeError) as error:  # The daemon would end, and each one after it.
-                logger.error("work of a former daemon is still unfinished", error=str(error))
+            except Exception:  # Whatever it is: the daemon would end, and each one after it.
+                logger.exception("work of a former daemon is still unfinished")
         await self.moves.finish(nursery)
         for id in await self.data.finish():
             try:

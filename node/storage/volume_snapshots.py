@@ -214,6 +214,8 @@ class VolumeSnapshots:
                     await self.tidy(id)
             except (DriverError, NodeError, OSError) as error:
                 logger.error("work on the snapshots of a volume is still unfinished", volume=id, error=str(error))
+            except Exception:  # A fault of ours with one volume would end this daemon, and each one after it.
+                logger.exception("work on the snapshots of a volume is still unfinished", volume=id)
 
     def _with_work(self) -> list[str]:
         view = self._node.store.view()

@@ -279,3 +279,15 @@ def test_a_shift_of_owners_that_was_cut_short_is_finished(server: Daemon, body: 
     assert server.get(URL)["config"]["volatile.last_state.idmap"] == wanted
     change(server, "start")
     assert server.lxc("exec", "-T", "c1", "--", "stat", "-c", "%u", "/bin/busybox").stdout == b"0\n"
+
+
+@pytest.mark.parametrize("kind", ["checkpoints", "volume-restores"])
+def test_a_fault_in_work_that_was_left_does_not_keep_the_daemon_away(server: Daemon, kind: str) -> None:
+    """Whatever nobody has foreseen would end each daemon. Here it is a note that cannot be read."""
+    server.kill()
+    (folder := server.directory / "notes" / kind).mkdir(exist_ok=True, parents=True)
+    (folder / "damaged").write_bytes(b"\xc1")
+    try:
+        server.start().wait_ready()
+    finally:
+        (folder / "damaged").unlink()
