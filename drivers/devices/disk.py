@@ -1,5 +1,6 @@
 """Disks: the root file system, bind mounts and custom volumes (spec/config-keys.md 6, "disk")."""
 
+import stat
 import subprocess
 from pathlib import Path
 
@@ -74,7 +75,7 @@ def _start(plug: Plug) -> list[Part]:
     elif _reaches_others(plug):
         idmap.mount(source, plug.keep("disk"), idmap.UNCHANGED, read_only)
         source = plug.keep("disk")
-    elif plug.idmap and (read_only or (source.is_dir() and not recursive)):
+    elif plug.idmap and (read_only or (source.is_dir() and not recursive) or _is_closed(source)):
         mounts.hold(source, plug.keep("disk"), recursive, read_only)
         source = plug.keep("disk")
     if recursive and not source.is_dir():
@@ -86,6 +87,11 @@ def _start(plug: Plug) -> list[Part]:
         *(["idmap=container"] if plug.shifted and plug.path else []),
     )
     return [*_nodes(source), Mount(source, disk["path"], options)]
+
+
+def _is_closed(source: Path) -> bool:
+    """Whether it lies in a directory such as a pool. liblxc looks for it as the container's root, who may not enter."""
+    return any(not parent.stat().st_mode & stat.S_IXOTH for parent in source.resolve().parents)
 
 
 def _reaches_others(plug: Plug) -> bool:

@@ -127,3 +127,16 @@ def test_a_path_without_end_keeps_nothing_from_being_restored(guest: Guest) -> N
     assert guest.run("test -e /common/d || test -e /root/d") == (1, "")
     server.lxc("delete", "--force", guest.name)
     server.lxc("storage", "volume", "delete", "default", "common")
+
+
+def test_a_file_and_a_recursive_disk_may_lie_in_a_pool(guest: Guest) -> None:
+    """liblxc looked for them as the container's root, who may not enter it."""
+    source = guest.rootfs / "given"
+    source.mkdir()
+    (source / "file").write_text("seen\n")
+    guest.plug(
+        file={"type": "disk", "source": str(source / "file"), "path": "/file"},
+        tree={"type": "disk", "source": str(source), "path": "/tree", "recursive": "true"},
+    )
+    guest.power("start")
+    assert guest.run("cat /file /tree/file") == (0, "seen\nseen\n")
