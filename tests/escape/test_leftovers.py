@@ -125,3 +125,16 @@ def test_a_state_directory_behind_a_link_costs_no_files_of_a_disk(guest: Guest, 
 
 def disk(outside: Outside) -> dict[str, str]:
     return {"type": "disk", "source": str(outside.path), "path": "/mnt"}
+
+
+def test_the_notes_are_roots_again_after_a_daemon_has_died_in_a_start(guest: Guest) -> None:
+    """Their directory stayed with ids that root in other containers has too."""
+    server = guest.server
+    assert server.process
+    server.patch(
+        guest.url, {"config": {"raw.lxc": f"lxc.hook.pre-start = sh -c 'kill -9 {server.process.pid}; false'"}}
+    )
+    server.lxc("start", guest.name, check=False)
+    server.kill()
+    server.start().wait_ready()
+    assert (server.directory / "devices" / guest.name).stat().st_uid == 0

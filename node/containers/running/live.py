@@ -70,6 +70,11 @@ class Paths:
         try:
             yield
         finally:
+            self.close()
+
+    def close(self) -> None:
+        """Ends what `passable` allows, also for a daemon that has died in it."""
+        if self.devices.is_dir():
             os.chown(self.devices, 0, 0)
 
     def forget_run(self) -> None:

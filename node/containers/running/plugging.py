@@ -121,6 +121,7 @@ class Plugging:
     def clean(self, name: str) -> None:
         """Removes what the host kept for the devices of a container that has ended. Blocks."""
         paths = Paths(self._directory, name)
+        paths.close()
         plugged = load_plugged(paths.plugged).values()
         for part in (part for one in plugged for part in one.parts if isinstance(part, Nic)):
             with _survived(name):
