@@ -208,11 +208,12 @@ def restore(nic: Nic) -> None:
 
 def _remove_false(nic: Nic) -> None:
     """liblxc brings back whatever has the number of the host's interface, and gives it that one's name. Root inside may
-    have made it, to hear what the host says there. One of another kind is not the host's."""
+    have made it, to hear what the host says there. One of another kind is not the host's, unless that kind never
+    leaves the network in which it was made."""
     try:
         with _kernel() as kernel:
             for link in (link for link in kernel.get_links() if link.get_attr("IFLA_IFNAME") == nic.link):
-                if (kind := _kind(link)) and not nic.identity.startswith(f"{kind} "):
+                if (kind := _kind(link)) not in (None, "bridge", "bond") and not nic.identity.startswith(f"{kind} "):
                     kernel.link("del", index=link["index"])
     except NetlinkError as error:
         raise DriverError(f"A false interface {nic.link} cannot be removed: {error.args[-1]}") from None

@@ -247,3 +247,17 @@ def test_liblxc_brings_the_host_no_interface_that_root_inside_has_made(guest: Gu
         found = run(*host, "ip", "link")
     run(*host, "ip", "link", "del", "below0")
     assert "own0" not in found
+
+
+def test_a_bridge_of_the_host_is_not_taken_for_a_false_interface(guest: Guest) -> None:
+    """The name is free on the host while the container has the interface."""
+    host = host_of(guest.server).enter
+    run(*host, "ip", "link", "add", "own0", "type", "veth", "peer", "name", "own1")
+    guest.plug(own={"type": "nic", "nictype": "physical", "parent": "own0", "name": "phys0"})
+    guest.power("start")
+    run(*host, "ip", "link", "add", "own0", "type", "bridge")
+    guest.power("stop")
+    found = run(*host, "ip", "link", "show", "type", "bridge")
+    for name in ("own0", "own1"):
+        run(*host, "ip", "link", "del", name, check=False)
+    assert "own0" in found
