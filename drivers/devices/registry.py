@@ -21,6 +21,8 @@ DEVICE_TYPES: dict[str, DeviceType] = {
     kind.name: kind for kind in (NONE, NIC, DISK, UNIX_CHAR, UNIX_BLOCK, USB, GPU, INFINIBAND, PROXY)
 }
 
+DEVLXD, LXCFS = RESERVED = "/dev/lxd", "/var/lib/lxcfs"
+"""The names among its plugged devices of what every container gets. No device has one of them."""
 _NAME = re.compile(r"[/.\-:_a-zA-Z0-9]{1,63}")
 
 
@@ -62,6 +64,8 @@ def _check_targets(devices: Mapping[str, Device]) -> None:
 
 def _check_name(name: str) -> None:
     words = 'must not start with "." character' if name.startswith(".") else ""
+    if name in RESERVED:
+        words = "is reserved"
     if not _NAME.fullmatch(name):
         words = (
             "can only contain 1 to 63 alphanumeric, forward slash, hyphen, colon, underscore and full stop characters"

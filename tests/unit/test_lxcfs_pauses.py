@@ -8,8 +8,9 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
+from lxdnode.drivers.devices.registry import LXCFS
 from lxdnode.drivers.runtime.configure import Mount
-from lxdnode.node.containers.running.hotplug import LXCFS, Lxcfs
+from lxdnode.node.containers.running.hotplug import Lxcfs
 from lxdnode.node.containers.running.live import Plugged
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import structlog
 import trio
 
-from lxdnode.drivers.devices.registry import DEVICE_TYPES
+from lxdnode.drivers.devices.registry import DEVICE_TYPES, LXCFS
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.inotify import Watch
 from lxdnode.drivers.runtime import lxcfs, mounts
@@ -20,8 +20,6 @@ from lxdnode.node.containers.running.live import Live, Paths, Plugged, save_plug
 from lxdnode.node.errors import NodeError
 
 logger = structlog.get_logger(__name__)
-LXCFS = "/var/lib/lxcfs"
-"""The name of lxcfs among the plugged devices (no device's name begins with `/`)."""
 _LOOK = 2.0
 """Seconds between two looks at lxcfs. When it has died its files give errors until then; nothing tells of its end."""
 _LONGEST_PAUSE = 3600.0

@@ -17,7 +17,7 @@ from lxdnode.drivers.devices import forwarding, leftovers, links
 from lxdnode.drivers.devices.device import Part, Plug
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.forwarder import Forward
-from lxdnode.drivers.devices.registry import DEVICE_TYPES
+from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.idmap import IdMap, can_map, has_map, of_container
 from lxdnode.drivers.runtime import checkpoint, configure, mounts
@@ -31,8 +31,6 @@ from lxdnode.node.storage.storage import Storage
 
 logger = structlog.get_logger(__name__)
 Fitted = Callable[[str, Iterable[Mapping[str, str]], IdMap], AbstractAsyncContextManager[None]]
-DEVLXD = "/dev/lxd"
-"""The name among the plugged devices of the socket that every container has (no device's name begins with `/`)."""
 _PAUSE = 0.5
 """Seconds before the process of a proxy that died at once is started again."""
 
@@ -90,7 +88,7 @@ class Plugging:
         wanted = {plug.name: plug for plug in self._plugs(found, has_map(live.running.init.pid))}
         try:
             for name, plugged in list(live.plugged.items()):
-                if not name.startswith("/") and not _stays(plugged, wanted.get(name)):
+                if name not in RESERVED and not _stays(plugged, wanted.get(name)):
                     await self._unplug(found, live, name)
             for name, plug in wanted.items():
                 if name not in live.plugged:
