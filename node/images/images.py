@@ -146,6 +146,7 @@ class Images:
         """Makes an image of files that are whole, under its lock; False when another member was faster. Files first,
         then the document: whoever sees the document finds the files."""
         fingerprint, member = incoming.fingerprint, self._node.member
+        rules.check_size(image)
         self._name_files(incoming)
         is_new = True
         try:

@@ -11,13 +11,15 @@ from typing import TypedDict, Unpack
 import msgspec
 
 from lxdnode.drivers.images import compressors
-from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
+from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, TooLarge
 from lxdnode.node.images.records import ALIAS_KIND, ALIASES, IMAGES, PLACEMENTS, USES, Alias, Image, Use
 from lxdnode.node.store.documents import Draft, Mark, View
 
 _USE_STEP = 60.0
 """Seconds in which uses of an image count as one: creations of many containers need not write it each."""
 _FINGERPRINT = re.compile(r"[0-9a-f]{1,64}")
+_LARGEST = 256 << 10
+"""Bytes of the record of an image that comes. Half of a transaction: its deletion writes it again, and more."""
 
 
 def check_compressor(name: str) -> None:
@@ -62,6 +64,12 @@ def aliases(view: View, fingerprint: str) -> list[Alias]:
 def holders(view: View, fingerprint: str) -> list[int]:
     """The numbers of the members that have an image's files."""
     return sorted(int(number) for number in view.documents(PLACEMENTS.name, fingerprint))
+
+
+def check_size(image: Image) -> None:
+    """TooLarge when whoever gives an image says so much of it that it might never be deleted."""
+    if (size := len(IMAGES.encode(image))) > _LARGEST:
+        raise TooLarge(f"The properties of the image are too large: {size} bytes, at most {_LARGEST} are kept")
 
 
 def add(draft: Draft, fingerprint: str, image: Image, member: int) -> None:
@@ -120,6 +128,7 @@ def amend(draft: Draft, fingerprint: str, **asked: Unpack[Amendment]) -> None:
         properties={**image.properties, **asked["properties"]},
     )
     if changed != image:
+        check_size(changed)
         draft.put(IMAGES, fingerprint, changed)
 
 
