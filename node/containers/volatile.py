@@ -144,7 +144,8 @@ def _draw_address(draft: Draft) -> str:
 
 
 def _addresses(volatile: Mapping[str, str]) -> set[str]:
-    return {value for key, value in volatile.items() if key.endswith(".hwaddr")}
+    """Other texts are not claimed: one that came with a backup may be too long to be given back."""
+    return {value for key, value in volatile.items() if key.endswith(".hwaddr") and _is_address(value)}
 
 
 def _claim(draft: Draft, id: str, old: set[str], new: set[str]) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import tarfile
+from typing import Any
 
 import pytest
 
@@ -14,6 +15,16 @@ from tests.harness.daemons import ApiError, Daemon
 __all__ = ["files"]
 pytestmark = pytest.mark.slow
 NIC = {"type": "nic", "network": "lxdbr0", "name": "hidden"}
+
+
+def empty_backup(name: str, config: dict[str, str], snapshots: list[dict[str, Any]]) -> bytes:
+    """Of a container without files."""
+    names = [one["name"] for one in snapshots]
+    described = {"container": {"name": name, "profiles": ["default"], "config": config}, "snapshots": snapshots}
+    index = json.dumps({"name": name, "pool": "default", "snapshots": names, "config": described}, ensure_ascii=False)
+    tops = ["container", *(f"snapshots/{one}" for one in names)]
+    roots = [member(f"backup/{top}/rootfs", kind=tarfile.DIRTYPE) for top in tops]
+    return tarball([member("backup/index.yaml", content=index.encode()), *roots])
 
 
 def import_image(server: Daemon, properties: dict[str, str]) -> str:
@@ -59,3 +70,12 @@ def test_the_largest_image_that_is_taken_can_be_deleted(server: Daemon) -> None:
             server.delete(f"/1.0/images/{fingerprint}")
             taken = size
     assert taken > 100_000
+
+
+def test_a_long_text_for_a_hardware_address_keeps_no_container_from_going(server: Daemon) -> None:
+    """It was claimed. To give it back along with the names of the snapshots was too much for one change."""
+    name = "c" * 63
+    snapshots = [{"name": f"{number:03}" + "ä" * 126} for number in range(110)]
+    server.ask("POST", URL, empty_backup(name, {"volatile.hwaddr": "x" * 170_000}, snapshots), HEADERS)
+    server.delete(f"{URL}/{name}")
+    assert server.request("GET", f"{URL}/{name}")[0] == 404
