@@ -2,6 +2,8 @@
 
 import json
 import tarfile
+import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -79,3 +81,23 @@ def test_a_long_text_for_a_hardware_address_keeps_no_container_from_going(server
     server.ask("POST", URL, empty_backup(name, {"volatile.hwaddr": "x" * 170_000}, snapshots), HEADERS)
     server.delete(f"{URL}/{name}")
     assert server.request("GET", f"{URL}/{name}")[0] == 404
+
+
+def test_the_daemon_answers_while_it_describes_a_container_of_many_keys(server: Daemon) -> None:
+    """Each property of an image is a key of the container and of its snapshots, and stands twice in a backup."""
+    fingerprint = import_image(server, {f"{number:x}": "x" for number in range(8000)})
+    server.post(URL, {"name": "wordy", "source": {"type": "image", "fingerprint": fingerprint}})
+    for _snapshot in range(3):
+        server.post(f"{URL}/wordy/snapshots", {})
+    waits = []
+    with ThreadPoolExecutor() as threads:
+        began, made = time.monotonic(), threads.submit(server.post, f"{URL}/wordy/backups", {"name": "b"})
+        while not made.done():
+            asked = time.monotonic()
+            server.get(URL)
+            waits.append(time.monotonic() - asked)
+            time.sleep(0.05)
+        made.result()
+    assert max(waits) < (time.monotonic() - began) / 3
+    server.delete(f"{URL}/wordy")
+    server.delete(f"/1.0/images/{fingerprint}")

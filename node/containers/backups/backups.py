@@ -90,7 +90,7 @@ class Backups:
 
     async def _pack(self, id: str, found: Expanded, volume: Path, container_only: bool, compressor: str) -> None:
         snapshots = self._snapshots(found, container_only)
-        index, description = self._describe(found, snapshots)
+        index, description = await self._describe(found, snapshots)
         texts = {archive.INDEX: index, archive.DESCRIPTION: description}
         names = [one.name for one in snapshots]
         async with self._storage.snapshots.mounted(found.container.pool, found.name, names) as paths:
@@ -101,7 +101,7 @@ class Backups:
             async with self._node.locks.hold(container, "backup"):
                 found, live = expand(self._node.store.view(), container), self._runner.live(container)
                 snapshots = self._snapshots(found, container_only)
-                index, description = self._describe(found, snapshots, optimized=True)
+                index, description = await self._describe(found, snapshots, optimized=True)
                 pool, names = found.container.pool, [one.name for one in snapshots]
                 saving = self._storage.streams.saving(pool, found.name, names, pause(live), description)
                 save = await stack.enter_async_context(saving)
@@ -117,10 +117,12 @@ class Backups:
         view = self._node.store.view()
         return [] if container_only else [one for _, one in snapshot_rules.all_of(view, found.id)]
 
-    def _describe(self, found: Expanded, snapshots: list[Snapshot], *, optimized: bool = False) -> tuple[bytes, bytes]:
+    async def _describe(
+        self, found: Expanded, snapshots: list[Snapshot], *, optimized: bool = False
+    ) -> tuple[bytes, bytes]:
         view = self._node.store.view()
         pool, location = view.named(POOLS, found.container.pool)[1], name_of(view, self._node.member)
-        return backup_format.write(view, found, snapshots, pool, location, optimized=optimized)
+        return await backup_format.write(view, found, snapshots, pool, location, optimized=optimized)
 
     async def rename(self, container: str, id: str, new: str, author: str) -> None:
         """Gives a backup another name."""

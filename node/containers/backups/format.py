@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import Any, TypeVar
 
 import msgspec
+import trio
 import yaml
 
 from lxdnode.drivers.config import is_true
@@ -112,10 +113,12 @@ def _without_nulls(document: Any) -> Any:
     return found | nested
 
 
-def write(
+async def write(
     view: View, found: Expanded, snapshots: list[Snapshot], pool: Pool, location: str, *, optimized: bool = False
 ) -> tuple[bytes, bytes]:
-    """The texts of index.yaml and backup.yaml. `location`: the member's name. `optimized`: see `Index`."""
+    """The texts of index.yaml and backup.yaml. `location`: the member's name. `optimized`: see `Index`.
+
+    A worker thread writes them out: with all the keys that an image can bring that takes seconds for each snapshot."""
     description = {
         "container": _container(found, location),
         "snapshots": [_snapshot(view, found.id, one) for one in snapshots],
@@ -133,7 +136,7 @@ def write(
         "type": "container",
         **({"config": description} if optimized else {}),
     }
-    return _encode(index), _encode(description)
+    return await trio.to_thread.run_sync(lambda: (_encode(index), _encode(description)), abandon_on_cancel=True)
 
 
 def write_header(subvolumes: list[Subvolume]) -> bytes:
