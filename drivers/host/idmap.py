@@ -67,7 +67,7 @@ def decode(text: str) -> IdMap:
     none: it may have come with a container, and a long one would take hours for the owners of many files."""
     try:
         found = _MAP.decode(text) if text else ()
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, RecursionError) as error:
         raise DriverError(f"Invalid id map: {error}") from None
     if len(found) > _MOST:
         raise DriverError(f"Invalid id map: it has {len(found)} entries, and the kernel takes {_MOST} at most")

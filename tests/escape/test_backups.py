@@ -220,7 +220,11 @@ def test_a_hardware_address_that_is_none_is_drawn_anew(server: Daemon, files: by
     server.delete(f"{URL}/greedy")
 
 
-@pytest.mark.parametrize("ids", ["garbage", msgspec.json.encode([Entry(True, True, 7, 7, 1)] * 5000).decode()])
+@pytest.mark.parametrize(
+    "ids",
+    ["garbage", msgspec.json.encode([Entry(True, True, 7, 7, 1)] * 5000).decode(), '[{"more":' + "[" * 5000],
+    ids=["garbage", "long", "deep"],
+)
 def test_an_id_map_that_no_kernel_takes_changes_no_owners(server: Daemon, files: bytes, ids: str) -> None:
     """With many files it took hours, and a daemon that starts waits for the end of that."""
     server.ask("POST", URL, forged(files, "slow", {"config": {"volatile.last_state.idmap": ids}}), HEADERS)
