@@ -18,10 +18,15 @@ MAPS = (LAST_MAP, NEXT_MAP)
 SHIFTED = "security.shifted"
 CUSTOM = (SHIFTED, "snapshots.expiry")
 """The keys that only custom volumes take."""
+_LONGEST_MAP = 100_000
+"""Bytes, more than the longest map of the kernel has. Another server chooses the text, and nobody can change it: with
+one that fills a change of the documents a volume could not be deleted."""
 
 
 def id_map(value: str) -> None:
     """An id map as JSON."""
+    if len(value.encode()) > _LONGEST_MAP:
+        raise ValueError(f"Invalid id map: its text has more than {_LONGEST_MAP} bytes")
     try:
         decode(value)
     except DriverError as error:

@@ -1,13 +1,13 @@
 """Another server sends a block volume, and says what it likes of its size."""
 
 import json
-from collections.abc import Iterator, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 import pytest
 import trio
-from trio_websocket import wrap_client_stream
+from trio_websocket import ConnectionClosed, wrap_client_stream
 
 from lxdnode.node.migration.messages import BLOCK, Header, Snapshot, encode_header
 from tests.harness.daemons import Daemon
@@ -32,22 +32,27 @@ async def _send(server: Daemon, made: dict[str, Any], header: Header) -> None:
             connected: Any = await opened.enter_async_context(await trio.open_unix_socket(str(server.socket)))
             path = f"/1.0/operations/{made['id']}/websocket?secret={secret}"
             sockets[name] = await wrap_client_stream(nursery, connected, "lxd", path)
-        await sockets["control"].send_message(encode_header(header))
-        await sockets["control"].get_message()
-        for _disk in range(len(header.snapshots) + 1):
-            await sockets["fs"].send_message(b"x" * SIZE)
-            await sockets["fs"].send_message("")
-        await sockets["control"].get_message()
+        with suppress(ConnectionClosed):  # The operation says why.
+            await sockets["control"].send_message(encode_header(header))
+            await sockets["control"].get_message()
+            for _disk in range(len(header.snapshots) + 1):
+                await sockets["fs"].send_message(b"x" * SIZE)
+                await sockets["fs"].send_message("")
+            await sockets["control"].get_message()
         nursery.cancel_scope.cancel()
 
 
-def arrive(server: Daemon, size: int, snapshots: Sequence[Snapshot] = ()) -> None:
+def arrive(
+    server: Daemon, size: int, snapshots: Sequence[Snapshot] = (), keys: Mapping[str, str] | None = None
+) -> None:
     """Makes or refreshes `disk` of small disks. `size`: what the client has read at the other server."""
     source = {"type": "migration", "mode": "push", "refresh": True}
-    wanted = {"name": "disk", "content_type": "block", "config": {"size": str(size)}, "source": source}
+    config = {"size": str(size), **(keys or {})}
+    wanted = {"name": "disk", "content_type": "block", "config": config, "source": source}
     made = json.loads(server.request("POST", VOLUMES, wanted)[2])["metadata"]
     trio.run(_send, server, made, Header(BLOCK, snapshots=tuple(snapshots)))
-    assert server.get(f"/1.0/operations/{made['id']}/wait")["err"] == ""
+    error = server.get(f"/1.0/operations/{made['id']}/wait")["err"]
+    assert not error, error
 
 
 @CLAIMS
@@ -65,3 +70,10 @@ def test_a_refresh_makes_a_disk_no_larger_than_what_has_come(server: Daemon, cla
     for _time in range(2):
         arrive(server, claim)
     assert server.get(DISK)["config"]["size"] == str(SIZE)
+
+
+def test_a_refresh_brings_no_id_map_that_fills_a_change(server: Daemon) -> None:
+    """Nobody can change that key. With some more blanks the deletion of the volume was too large for ever."""
+    arrive(server, SIZE)
+    with pytest.raises(AssertionError, match="Invalid id map"):
+        arrive(server, SIZE, keys={"volatile.idmap.last": f"[{' ' * 523_000}]"})
