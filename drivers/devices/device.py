@@ -16,6 +16,8 @@ from lxdnode.drivers.runtime import configure
 Device = Mapping[str, str]
 Part = configure.Part | Forward
 """What a device is to a container: what LXC makes of it at a start, or a process of ours."""
+_LONGEST_NAME = 255
+"""Bytes of a file's name."""
 
 
 @dataclass(frozen=True)
@@ -37,9 +39,13 @@ class Plug:
     nvidia: bool = False
 
     def keep(self, kind: str, what: str = "") -> Path:
-        """The path on the host of what this device keeps there: `what`, or its path in the container."""
+        """The path on the host of what this device keeps there: `what`, or as much of its path in the container as a
+        name can hold."""
         inside = mark(what) or (self.entry.get("path") or self.entry.get("source", "")).strip("/").replace("/", "-")
-        return self.directory / f"{kind}.{mark(self.name)}.{inside}"
+        front = f"{kind}.{mark(self.name)}."
+        if not what:
+            inside = inside.encode()[: max(_LONGEST_NAME - len(front), 0)].decode(errors="ignore")
+        return self.directory / (front + inside)
 
 
 def mark(device: str) -> str:

@@ -70,6 +70,7 @@ def _start(plug: Plug) -> list[Part]:
             return []
         raise DriverError(f"Missing source '{disk['source']}' for disk '{plug.name}'")
     recursive, read_only = is_true(disk.get("recursive")), is_true(disk.get("readonly"))
+    nodes = _nodes(source)
     if source.is_block_device():
         source = _mount_block(plug, source)
     elif _reaches_others(plug):
@@ -86,7 +87,7 @@ def _start(plug: Plug) -> list[Part]:
         disk.get("propagation") or ("rprivate" if recursive else "private"),
         *(["idmap=container"] if plug.shifted and plug.path else []),
     )
-    return [*_nodes(source), Mount(source, disk["path"], options)]
+    return [*nodes, Mount(source, disk["path"], options)]
 
 
 def _is_closed(source: Path) -> bool:

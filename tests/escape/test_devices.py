@@ -1,8 +1,10 @@
 """Root inside a container, and whoever supplied its image, against what devices give of the host."""
 
 import os
+import shutil
 import stat
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -69,6 +71,19 @@ def test_a_disk_of_nodes_is_there_for_their_use(guest: Guest) -> None:
         assert guest.run(": </dev/loops")[0] == 0
     finally:
         LOOPS.chmod(0o600)
+
+
+def test_so_is_a_directory_of_nodes(guest: Guest) -> None:
+    folder = Path(tempfile.mkdtemp(dir="/dev"))
+    try:
+        folder.chmod(0o755)
+        os.mknod(folder / "loops", stat.S_IFCHR, LOOPS.stat().st_rdev)
+        (folder / "loops").chmod(0o666)
+        guest.plug(nodes={"type": "disk", "source": str(folder), "path": "/nodes"})
+        guest.power("start")
+        assert guest.run(": </nodes/loops") == (0, "")
+    finally:
+        shutil.rmtree(folder)
 
 
 def bring(guest: Guest, name: str, device: Path) -> None:
