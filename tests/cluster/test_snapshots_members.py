@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 from collections.abc import Iterator
 
 import pytest
@@ -111,6 +112,24 @@ def test_a_failed_restore_is_not_repeated_over_newer_files(cluster: Cluster, nam
     member.start().wait_ready()
     away.rename(files)
     member.ask("POST", f"/1.0/containers/{name}/files?path=/mark", b"the work of weeks")
+    member.kill()
+    member.start().wait_ready()
+    assert mark(cluster, name) == "the work of weeks"
+
+
+def test_a_restore_that_filled_the_disk_is_not_repeated(cluster: Cluster, name: str) -> None:
+    """There is room for the note that it begins, and none for the one that the files are back."""
+    member, notes = cluster[2], f"notes/{SNAPSHOTS}"
+    member.lxc("snapshot", name, "before")
+    (member.directory / notes).mkdir(parents=True, exist_ok=True)
+    assert member.process is not None
+    mount = ["nsenter", "-t", str(member.process.pid), "--mount", "mount", "-t", "tmpfs", "-o", "size=1", "small"]
+    subprocess.run([*mount, member.directory / notes], check=True)
+    with pytest.raises(ApiError, match="No space left"):
+        member.put(f"/1.0/containers/{name}", {"restore": "before"})
+    member.ask("POST", f"/1.0/containers/{name}/files?path=/mark", b"the work of weeks")
+    shutil.copytree(member.mounted / notes, member.directory / notes, dirs_exist_ok=True)
+    subprocess.run([*mount[:4], "umount", member.directory / notes], check=True)
     member.kill()
     member.start().wait_ready()
     assert mark(cluster, name) == "the work of weeks"

@@ -146,7 +146,7 @@ class Snapshots:
                     self._node.notes.put(SNAPSHOTS, id, msgspec.structs.replace(intent, work="restore"))
                     await self._put_back(container, id, author, stateful)
                     self._node.notes.put(SNAPSHOTS, id, intent)
-            except (DriverError, NodeError):
+            except Exception:  # Whatever it is, the container may be used from now on.
                 self._forget_intent(id)  # Not when the daemon ends in between: its successor finishes it.
                 raise
             self._forget_intent(id)
