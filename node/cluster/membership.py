@@ -289,13 +289,13 @@ class Membership:
             self._node.notes.delete(_REMOVALS, str(number))
 
     async def end_removals(self, own: Log) -> None:
-        """Makes members as before whose removal a daemon of before has begun and not ended. Of those that it
-        has removed, the documents may be left."""
+        """Makes members as before whose removal a daemon of before has begun and not ended. Then sees to
+        what is left of removed ones, until cancelled."""
         await own.caught_up()
         async with self._node.locks.hold("removal", "keep"):
             for number in self._node.notes.names(_REMOVALS):
-                await remains.forget(self._node, self._nouns, int(number))
                 await self._keep(int(number), f"member:{self._node.member}")
+        await remains.tend(self._node, self._nouns, own)
 
     def _other_pair(self, leaving: Member) -> KeyPair | None:
         """What the cluster shows once `leaving` may not: None for a certificate that somebody else must replace."""

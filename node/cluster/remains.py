@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 import structlog
+import trio
 
 from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.containers import rules as container_rules
@@ -13,13 +14,32 @@ from lxdnode.node.containers.records import CONTAINERS
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.node import Node
 from lxdnode.node.storage import volume_rules
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VOLUMES
 from lxdnode.node.store.documents import Draft, View, in_pieces
+from lxdnode.raft.log import Log
 
 logger = structlog.get_logger(__name__)
 Rule = Callable[[Draft], None]
+_LOOK = 10.0
+"""Seconds between two looks for what is left of removed members."""
+
+
+async def tend(node: Node, nouns: Nouns, own: Log) -> None:
+    """Drops what is left whenever this member leads, until cancelled: who has removed a member may never come back."""
+    while True:
+        await own.leading()
+        for number in _with_parts(node.store.view()):
+            await forget(node, nouns, number)
+        await trio.sleep(_LOOK)
+
+
+def _with_parts(view: View) -> list[int]:
+    """The members that have parts of pools or networks. These go last, and are few to look through."""
+    definitions = (*view.all(POOLS), *view.all(NETWORKS))
+    return sorted({int(number) for _id, definition in definitions for number in definition.parts})
 
 
 async def forget(node: Node, nouns: Nouns, number: int) -> None:

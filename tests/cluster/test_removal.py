@@ -292,3 +292,22 @@ def test_a_member_is_removed_by_force_however_much_it_holds(three: Cluster) -> N
     assert len(three[2].get("/1.0/cluster/members")) == 2
     assert three[2].get("/1.0/containers") == []
     assert three[2].get("/1.0/storage-pools/default/volumes") == []
+
+
+def test_the_documents_of_a_removed_member_go_though_its_remover_never_comes_back(three: Cluster) -> None:
+    """Only the note of that one knew of them. No request could delete them."""
+    three[1].patch("/1.0", {"config": {"cluster.max_voters": "1"}})
+    within(20, "one votes", lambda: len(three[1].get("/internal/cluster/status")["raft"]["voters"]) == 1)
+    leader = three.leader()
+    remover, removed = (member for member in three.members if member is not leader)
+    url, source = hoard(removed), "node/cluster/membership.py"
+    lines = (SOURCES / source).read_text().splitlines()
+    pieces = next(number for number, line in enumerate(lines, 1) if "self._nouns, leaving.number)" in line)
+    remover.end()
+    doom(remover, [source])
+    remover.start().wait_ready()
+    order(remover, f"{source}:{pieces}")
+    with pytest.raises(OSError, match=r".*"):
+        remover.delete(f"/1.0/cluster/members/{removed.name}?force=1")
+    leader.delete(f"/1.0/cluster/members/{remover.name}?force=1")
+    within(25, "its container has gone", lambda: url not in leader.get("/1.0/containers"))
