@@ -3,10 +3,10 @@
 Refuses to know what is built on it: networks, storage, images, containers and the cluster (`parts.py`)."""
 
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 
 import trio
@@ -129,7 +129,16 @@ class Node:
     async def forget(self, rule: Callable[[Draft], None], request: str) -> None:
         """Commits a rule that deletes the documents of what has gone from this host. After Unavailable it follows as
         soon as it can."""
-        await self.arrears.do(partial(self.store.transact, rule, author=f"member:{self.member}", request=request))
+        await self.forget_in_pieces([rule], request)
+
+    async def forget_in_pieces(self, rules: Sequence[Callable[[Draft], None]], request: str) -> None:
+        """The same for rules that each take a transaction. After Unavailable all of them follow, in their order."""
+
+        async def commit(author: str) -> None:
+            for rule in rules:
+                await self.store.transact(rule, author=author, request=request)
+
+        await self.arrears.do(commit, f"member:{self.member}")
 
     async def until_ready(self) -> None:
         """Returns once containers may be made and changed, soon after the daemon's start. Unavailable while others are

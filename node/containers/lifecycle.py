@@ -378,8 +378,8 @@ class Lifecycle:
 
     async def forget(self, id: str) -> None:
         """Removes the documents of a container whose data have gone."""
-        for rule in thin_out(self._node.store.view(), id, partial(rules.forget, id=id)):
-            await self._node.forget(rule, f"forget container {self.runner.reports.name(id)}")
+        pieces = list(thin_out(self._node.store.view(), id, partial(rules.forget, id=id)))
+        await self._node.forget_in_pieces(pieces, f"forget container {self.runner.reports.name(id)}")
 
     def _get(self, id: str) -> Expanded:
         return expand(self._node.store.view(), id)

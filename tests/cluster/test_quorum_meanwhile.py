@@ -246,3 +246,12 @@ def test_what_a_pool_stood_on_goes_when_its_deletion_is_committed_late(scene: Sc
     scene.late(delete)
     within(10, "it goes", lambda: "what it stood on is removed: late" in member.output())
     delete()
+
+
+def test_a_container_whose_documents_go_in_pieces_is_forgotten_after_all(scene: Scene) -> None:
+    """Only the piece that had found no quorum followed."""
+    member, path = scene.member, scene.create("many", source={"type": "none"})
+    for number in range(201):
+        member.post(f"{path}/snapshots", {"name": str(number)})
+    scene.cut_off(lambda: member.delete(path), "forget container many")
+    within(10, "its name is free", lambda: scene.create("many", source={"type": "none"}))
