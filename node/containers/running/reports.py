@@ -143,12 +143,13 @@ class Reports:
     def note(self, id: str, report: Report) -> None:
         """Keeps what could not be committed, and tries again until it is: on the disk for the next daemon, if there is
         room."""
+        if id not in self._missing:  # Else a task tries already.
+            self._nursery.start_soon(self._follow_up, id)
         self._missing[id] = report
         try:
             self._node.notes.put(UNREPORTED, id, report)
         except OSError as error:
             logger.warning("a report that waits is not on the disk", container=self.name(id), error=error.strerror)
-        self._nursery.start_soon(self._follow_up, id)
 
     async def _commit(self, id: str, report: Report) -> None:
         def write(draft: Draft) -> None:
