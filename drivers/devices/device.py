@@ -27,7 +27,8 @@ class Plug:
 
     `directory`: where what the host must have for it is kept, as `KIND.NAME.PATH`. `idmap`: the container's.
     `path`: where a volume's files are, if the entry names one. `shifted`: whether the kernel maps the owners of what
-    is mounted (`idmap=container`). `nvidia`: whether NVIDIA's runtime brings the nodes that its cards share."""
+    is mounted (`idmap=container`). `nvidia`: whether NVIDIA's runtime brings the nodes that its cards share.
+    `pools`: the directory in which the storage pools are mounted."""
 
     name: str
     entry: Device
@@ -37,6 +38,7 @@ class Plug:
     path: Path | None = None
     shifted: bool = False
     nvidia: bool = False
+    pools: Path | None = None
 
     def keep(self, kind: str, what: str = "") -> Path:
         """The path on the host of what this device keeps there: `what`, or as much of its path in the container as a

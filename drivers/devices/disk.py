@@ -5,6 +5,7 @@ import subprocess
 from pathlib import Path
 
 from lxdnode.drivers.config import Key, boolean, is_true, parse_integer, parse_size, size
+from lxdnode.drivers.devices import sources
 from lxdnode.drivers.devices.device import Device, DeviceType, Part, Plug
 from lxdnode.drivers.devices.unix import permit
 from lxdnode.drivers.errors import DriverError
@@ -71,7 +72,11 @@ def _start(plug: Plug) -> list[Part]:
         raise DriverError(f"Missing source '{disk['source']}' for disk '{plug.name}'")
     recursive, read_only = is_true(disk.get("recursive")), is_true(disk.get("readonly"))
     nodes = _nodes(source)
-    if source.is_block_device():
+    if not plug.path and plug.pools and (way := sources.in_pool(source, plug.pools)):
+        with sources.pinned(*way) as found:
+            mounts.hold(found, plug.keep("disk"), recursive, read_only)
+        source = plug.keep("disk")
+    elif source.is_block_device():
         source = _mount_block(plug, source)
     elif _reaches_others(plug):
         idmap.mount(source, plug.keep("disk"), idmap.UNCHANGED, read_only)
@@ -91,7 +96,7 @@ def _start(plug: Plug) -> list[Part]:
 
 
 def _is_closed(source: Path) -> bool:
-    """Whether it lies in a directory such as a pool. liblxc looks for it as the container's root, who may not enter."""
+    """Whether it lies in a directory such as /root. liblxc looks for it as the container's root, who may not enter."""
     return any(not parent.stat().st_mode & stat.S_IXOTH for parent in source.resolve().parents)
 
 

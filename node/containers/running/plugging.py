@@ -23,6 +23,7 @@ from lxdnode.drivers.host.idmap import IdMap, can_map, has_map, of_container
 from lxdnode.drivers.runtime import checkpoint, configure, mounts
 from lxdnode.drivers.runtime.configure import Access, Mount, Nic
 from lxdnode.drivers.runtime.containers import Runtime
+from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.containers.records import Expanded
 from lxdnode.node.containers.running.live import Live, Paths, Plugged, load_plugged, save_plugged
 from lxdnode.node.containers.volatile import of_device
@@ -286,7 +287,7 @@ class Plugging:
                 nodes.add(node)
             volume, shifted = self._volume(name, entry, is_mapped)
             kept, nvidia = of_device(found.status.volatile, name), is_true(found.config.get("nvidia.runtime"))
-            yield Plug(name, entry, kept, paths.devices, idmap, volume, shifted, nvidia)
+            yield Plug(name, entry, kept, paths.devices, idmap, volume, shifted, nvidia, self._directory / POOLS)
 
     def _volume(self, name: str, entry: Mapping[str, str], is_mapped: bool) -> tuple[Path | None, bool]:
         """Where the volume of a disk is, and whether the kernel maps its owners; no place for other devices."""
