@@ -135,6 +135,42 @@ def test_a_restore_that_filled_the_disk_is_not_repeated(cluster: Cluster, name: 
     assert mark(cluster, name) == "the work of weeks"
 
 
+def test_no_restore_is_left_for_a_later_daemon_by_an_error_of_the_host(cluster: Cluster, name: str) -> None:
+    """Btrfs raises one where it cannot rename. Here a note cannot be removed after the files are back."""
+    member = cluster[2]
+    member.lxc("snapshot", name, "before")
+    _die_in_a_restore(member, name)
+    id = View(recovery.read(member.directory / "raft").state).named(records.CONTAINERS, name)[0]
+    (obstacle := member.directory / "notes" / SHIFTS / id).mkdir(parents=True)
+    member.start().wait_ready()
+    obstacle.rmdir()
+    member.ask("POST", f"/1.0/containers/{name}/files?path=/mark", b"the work of weeks")
+    member.kill()
+    member.start().wait_ready()
+    assert mark(cluster, name) == "the work of weeks"
+
+
+def test_no_restore_is_left_for_a_later_daemon_by_a_rename_that_fails(cluster: Cluster, name: str) -> None:
+    """The link to the snapshots of another container cannot be made. All notes after that one were passed over."""
+    member, names = cluster[2], (name, f"{name}-copy")
+    member.lxc("snapshot", name, "before")
+    member.lxc("copy", *names)
+    member.kill()
+    view, notes = View(recovery.read(member.directory / "raft").state), Notes(member.directory / "notes")
+    owners = {view.named(records.CONTAINERS, one)[0]: one for one in names}
+    first, second = sorted((id, owner) for owner in owners for id, _ in view.all(records.SNAPSHOTS, owner))
+    notes.put(SNAPSHOTS, first[0], SnapshotWork("rename", first[1], ("before", "after")))
+    notes.put(SNAPSHOTS, second[0], SnapshotWork("restore", second[1]))
+    (link := member.directory / "snapshots" / owners[first[1]]).unlink()
+    link.touch()
+    member.start().wait_ready()
+    link.unlink()
+    member.ask("POST", f"/1.0/containers/{owners[second[1]]}/files?path=/mark", b"the work of weeks")
+    member.kill()
+    member.start().wait_ready()
+    assert mark(cluster, owners[second[1]]) == "the work of weeks"
+
+
 def test_no_shift_is_finished_for_another_member(cluster: Cluster, name: str) -> None:
     """The note would stay, and the owners would be shifted by it when the container comes back."""
     former = cluster[3]

@@ -199,7 +199,7 @@ class Snapshots:
         for id, intent in list(self._node.notes.all(SNAPSHOTS, SnapshotWork)):
             try:
                 await self._finish_intent(id, intent)
-            except (DriverError, NodeError) as error:
+            except Exception as error:  # Whatever it is, no note of a restore may stay: neither this nor a later one.
                 if intent.work == "rename":
                     logger.error("work of a former daemon is still unfinished", snapshot=id, error=str(error))
                     continue
