@@ -46,6 +46,17 @@ while b"/refetch" not in (stream := server.accept()[0]).recv(65536):
 body = sys.argv[3].encode("latin-1")
 stream.sendall(b"HTTP/1.1 %s X\\r\\ncontent-length: %d\\r\\n\\r\\n%s" % (sys.argv[2].encode(), len(body), body))
 """
+SLOW_POOLS = """
+import trio
+from lxdnode.node import cli
+from lxdnode.node.storage.storage import Storage
+start = Storage.start
+async def slowly(self):
+    await trio.sleep(3)
+    await start(self)
+Storage.start = slowly
+cli.main()
+"""
 
 
 @pytest.fixture
@@ -294,13 +305,9 @@ def test_a_member_is_removed_by_force_however_much_it_holds(three: Cluster) -> N
     assert three[2].get("/1.0/storage-pools/default/volumes") == []
 
 
-def test_the_documents_of_a_removed_member_go_though_its_remover_never_comes_back(three: Cluster) -> None:
-    """Only the note of that one knew of them. No request could delete them."""
-    three[1].patch("/1.0", {"config": {"cluster.max_voters": "1"}})
-    within(20, "one votes", lambda: len(three[1].get("/internal/cluster/status")["raft"]["voters"]) == 1)
-    leader = three.leader()
-    remover, removed = (member for member in three.members if member is not leader)
-    url, source = hoard(removed), "node/cluster/membership.py"
+def _die_before_the_pieces(remover: Daemon, removed: Daemon) -> None:
+    """Has a member end between a removal by force and the documents that follow it."""
+    source = "node/cluster/membership.py"
     lines = (SOURCES / source).read_text().splitlines()
     pieces = next(number for number, line in enumerate(lines, 1) if "self._nouns, leaving.number)" in line)
     remover.end()
@@ -309,5 +316,33 @@ def test_the_documents_of_a_removed_member_go_though_its_remover_never_comes_bac
     order(remover, f"{source}:{pieces}")
     with pytest.raises(OSError, match=r".*"):
         remover.delete(f"/1.0/cluster/members/{removed.name}?force=1")
+
+
+def test_the_documents_of_a_removed_member_go_though_its_remover_never_comes_back(three: Cluster) -> None:
+    """Only the note of that one knew of them. No request could delete them."""
+    three[1].patch("/1.0", {"config": {"cluster.max_voters": "1"}})
+    within(20, "one votes", lambda: len(three[1].get("/internal/cluster/status")["raft"]["voters"]) == 1)
+    leader = three.leader()
+    remover, removed = (member for member in three.members if member is not leader)
+    url = hoard(removed)
+    _die_before_the_pieces(remover, removed)
     leader.delete(f"/1.0/cluster/members/{remover.name}?force=1")
     within(25, "its container has gone", lambda: url not in leader.get("/1.0/containers"))
+
+
+def test_a_remover_that_leads_at_its_start_frees_the_addresses_in_maas(three: Cluster) -> None:
+    """It dropped the documents while it mounted its pools, and ended at the first work in the background."""
+    three[1].patch("/1.0", {"config": {"cluster.max_voters": "1"}})
+    within(20, "one votes", lambda: len(three[1].get("/internal/cluster/status")["raft"]["voters"]) == 1)
+    remover = three.leader()
+    removed = next(member for member in three.members if member is not remover)
+    with maas.serve(host_of(remover), [member.name for member in three.members]) as known:
+        remover.patch("/1.0", {"config": {"maas.api.url": known.url, "maas.api.key": known.key}})
+        removed.patch("/1.0", {"config": {"maas.machine": removed.name}})
+        eth0 = {"type": "nic", "nictype": "p2p", "name": "eth0", "maas.subnet.ipv4": "containers"}
+        removed.patch(hoard(removed), {"devices": {"eth0": eth0}})
+        assert known.devices
+        _die_before_the_pieces(remover, removed)
+        remover.program = [sys.executable, "-c", SLOW_POOLS]
+        assert take_death(remover)
+        within(10, "MAAS has forgotten it", lambda: known.devices == {})
