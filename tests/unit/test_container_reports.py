@@ -9,7 +9,7 @@ import trio
 from lxdnode.drivers.host.idmap import Range
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.records import RUNNING, STOPPED, expand
-from lxdnode.node.containers.running.reports import Reports
+from lxdnode.node.containers.running.reports import Report, Reports
 from lxdnode.node.durable import Notes
 from lxdnode.node.node import Locks
 from lxdnode.node.profiles import rules as profile_rules
@@ -49,3 +49,11 @@ async def test_a_container_that_runs_again_is_not_reported_stopped(tmp_path: Pat
 
     await within(5, lambda: state("gone") == STOPPED)
     assert state("again") == RUNNING
+
+
+def test_a_report_that_waits_does_not_grow_without_end() -> None:
+    """One that is too large for a change could never be committed."""
+    report = Report(STOPPED)
+    for number in range(1000):
+        report = report.followed_by(RUNNING, str(number), None, {}, False)
+    assert len(report.events) <= 100 and report.events[-1] == "999"

@@ -22,6 +22,8 @@ T = TypeVar("T")
 logger = structlog.get_logger(__name__)
 _RETRY = 2.0
 """Seconds between two tries to report a state while there is no quorum."""
+_MOST_EVENTS = 100
+"""Of a report that waits, the newest: all of it must fit into one change."""
 UNREPORTED = "unreported"
 """The kind of the notes of reports that wait; their names are the ids of containers."""
 _DONE = {
@@ -35,7 +37,7 @@ _DONE = {
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What the documents are to say of a container: its newest state, all events that led to it, and what else changed
+    """What the documents are to say of a container: its newest state, the events that led to it, and what else changed
     (see `rules.transition`)."""
 
     state: str
@@ -50,7 +52,7 @@ class Report(msgspec.Struct, frozen=True):
         """This, and what came after it."""
         return Report(
             state,
-            [*self.events, event] if event else self.events,
+            [*self.events, event][-_MOST_EVENTS:] if event else self.events,
             self.used_at if used_at is None else used_at,
             {**self.changed, **changed},
             stateful,
