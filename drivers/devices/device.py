@@ -16,8 +16,6 @@ from lxdnode.drivers.runtime import configure
 Device = Mapping[str, str]
 Part = configure.Part | Forward
 """What a device is to a container: what LXC makes of it at a start, or a process of ours."""
-_LONGEST_NAME = 255
-"""Bytes of a file's name."""
 
 
 @dataclass(frozen=True)
@@ -41,13 +39,9 @@ class Plug:
     pools: Path | None = None
 
     def keep(self, kind: str, what: str = "") -> Path:
-        """The path on the host of what this device keeps there: `what`, or as much of its path in the container as a
-        name can hold."""
+        """The path on the host of what this device keeps there: `what`, or its path in the container."""
         inside = mark(what) or (self.entry.get("path") or self.entry.get("source", "")).strip("/").replace("/", "-")
-        front = f"{kind}.{mark(self.name)}."
-        if not what:
-            inside = inside.encode()[: max(_LONGEST_NAME - len(front), 0)].decode(errors="ignore")
-        return self.directory / (front + inside)
+        return self.directory / f"{kind}.{mark(self.name)}.{inside}"
 
 
 def mark(device: str) -> str:

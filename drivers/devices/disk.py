@@ -2,6 +2,7 @@
 
 import stat
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 from lxdnode.drivers.config import Key, boolean, is_true, parse_integer, parse_size, size
@@ -71,19 +72,7 @@ def _start(plug: Plug) -> list[Part]:
             return []
         raise DriverError(f"Missing source '{disk['source']}' for disk '{plug.name}'")
     recursive, read_only = is_true(disk.get("recursive")), is_true(disk.get("readonly"))
-    nodes = _nodes(source)
-    if not plug.path and plug.pools and (way := sources.in_pool(source, plug.pools)):
-        with sources.pinned(*way) as found:
-            mounts.hold(found, plug.keep("disk"), recursive, read_only)
-        source = plug.keep("disk")
-    elif source.is_block_device():
-        source = _mount_block(plug, source)
-    elif _reaches_others(plug):
-        idmap.mount(source, plug.keep("disk"), idmap.UNCHANGED, read_only)
-        source = plug.keep("disk")
-    elif plug.idmap and (read_only or (source.is_dir() and not recursive) or _is_closed(source)):
-        mounts.hold(source, plug.keep("disk"), recursive, read_only)
-        source = plug.keep("disk")
+    nodes, source = permit(_in_dev(source)), _offered(plug, source, recursive, read_only)
     if recursive and not source.is_dir():
         raise DriverError(_RECURSIVE)
     options = (
@@ -93,6 +82,23 @@ def _start(plug: Plug) -> list[Part]:
         *(["idmap=container"] if plug.shifted and plug.path else []),
     )
     return [*nodes, Mount(source, disk["path"], options)]
+
+
+def _offered(plug: Plug, source: Path, recursive: bool, read_only: bool) -> Path:
+    """Where liblxc finds a source: the host mounts it first where the container's root could not, or not safely."""
+    kept = plug.keep("disk", "mnt")
+    if not plug.path and plug.pools and (way := sources.in_pool(source, plug.pools)):
+        with sources.pinned(*way) as found:
+            mounts.hold(found, kept, recursive, read_only)
+    elif source.is_block_device():
+        _mount_block(plug, source, kept)
+    elif _reaches_others(plug):
+        idmap.mount(source, kept, idmap.UNCHANGED, read_only)
+    elif plug.idmap and (read_only or (source.is_dir() and not recursive) or _is_closed(source)):
+        mounts.hold(source, kept, recursive, read_only)
+    else:
+        return source
+    return kept
 
 
 def _is_closed(source: Path) -> bool:
@@ -108,20 +114,24 @@ def _reaches_others(plug: Plug) -> bool:
     return is_in_btrfs(plug.path) and idmap.can_map(plug.path)
 
 
-def _nodes(source: Path) -> list[Part]:
-    """A disk of something in /dev is there for the devices in it."""
-    return permit([source, *source.rglob("*")]) if source.is_relative_to("/dev") else []
+def _in_dev(source: Path) -> Iterator[Path]:
+    """What a source in /dev holds: such a disk is there for the devices in it. Nothing of /dev/shm and other file
+    systems, where others can put links."""
+    if not source.is_relative_to("/dev") or source.lstat().st_dev != Path("/dev").stat().st_dev:
+        return
+    yield source
+    for name in source.iterdir() if source.is_dir() else ():
+        if not name.is_symlink():
+            yield from _in_dev(name)
 
 
-def _mount_block(plug: Plug, source: Path) -> Path:
+def _mount_block(plug: Plug, source: Path, directory: Path) -> None:
     """Mounts a block device with the file system that is found on it."""
-    directory = plug.keep("disk")
     directory.mkdir(exist_ok=True)
     options = ["-o", "ro"] if is_true(plug.entry.get("readonly")) else []
     done = subprocess.run(["mount", *options, source, directory], capture_output=True, text=True)
     if done.returncode:
         raise DriverError(f"Source '{source}' of disk '{plug.name}' cannot be mounted: {done.stderr.strip()}")
-    return directory
 
 
 def rate(value: str) -> None:

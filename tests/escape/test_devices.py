@@ -86,6 +86,19 @@ def test_so_is_a_directory_of_nodes(guest: Guest) -> None:
         shutil.rmtree(folder)
 
 
+def test_a_link_in_a_disk_below_dev_opens_no_device_of_the_host(guest: Guest) -> None:
+    """Whoever can write in /dev/shm chose the devices that the container may use."""
+    folder = Path(tempfile.mkdtemp(dir="/dev/shm"))
+    try:
+        (folder / "link").symlink_to(LOOPS)
+        bring(guest, "brought", LOOPS)
+        guest.plug(shared={"type": "disk", "source": str(folder), "path": "/shared", "recursive": "true"})
+        guest.power("start")
+        assert "not permitted" in guest.run(": </brought")[1]
+    finally:
+        shutil.rmtree(folder)
+
+
 def bring(guest: Guest, name: str, device: Path) -> None:
     """The image has a node with the numbers of a device of the host, for everybody."""
     found = device.stat()

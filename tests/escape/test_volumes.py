@@ -143,7 +143,7 @@ def test_a_file_and_a_recursive_disk_may_lie_in_a_pool(guest: Guest) -> None:
 
 
 def test_a_disk_may_have_a_path_that_is_longer_than_a_name(guest: Guest, outside: Outside) -> None:
-    """What the host keeps for it is called after the path."""
+    """What the host keeps for it was called after the path."""
     path = "/" + "/".join(["é" * 50] * 4)
     guest.plug(far={"type": "disk", "source": str(outside.path), "path": path})
     guest.power("start")
