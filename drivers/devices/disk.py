@@ -87,9 +87,9 @@ def _start(plug: Plug) -> list[Part]:
 def _offered(plug: Plug, source: Path, recursive: bool, read_only: bool) -> Path:
     """Where liblxc finds a source: the host mounts it first where the container's root could not, or not safely."""
     kept = plug.keep("disk", "mnt")
-    if not plug.path and plug.pools and (way := sources.in_pool(source, plug.pools)):
+    if not plug.path and (way := sources.in_pool(source, plug.pools)):
         with sources.pinned(*way) as found:
-            mounts.hold(found, kept, recursive, read_only)
+            mounts.hold(Path(f"/proc/self/fd/{found}"), kept, recursive, read_only)
     elif source.is_block_device():
         _mount_block(plug, source, kept)
     elif _reaches_others(plug):

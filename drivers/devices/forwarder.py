@@ -22,6 +22,7 @@ import msgspec
 import trio
 
 from lxdnode.drivers.devices.relay import Address, Relay
+from lxdnode.drivers.devices.sources import Host
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.idmap import of_container
 from lxdnode.drivers.runtime.files import Root
@@ -42,7 +43,7 @@ class Forward(msgspec.Struct, frozen=True, tag_field="part"):
 
     `owner`, `mode`: of the socket file; the host's ids, and None for its root. `drop`: the ids (of the host) that the
     process takes on once it listens. `says_who`: each connection begins with a line of the PROXY protocol. `file`: the
-    note of the process."""
+    note of the process. `pools`: the directory in which the storage pools are mounted."""
 
     listen: list[Address]
     connect: list[Address]
@@ -52,6 +53,7 @@ class Forward(msgspec.Struct, frozen=True, tag_field="part"):
     drop: tuple[int, int] | None
     says_who: bool
     file: Path
+    pools: Path | None = None
 
 
 def main() -> None:
@@ -82,7 +84,8 @@ def main() -> None:
 def _serve(forward: Forward, init: int, started: int, writing: int) -> None:
     """Sets all up, and serves until the container's init or who removes the socket files has ended."""
     ends = [os.pidfd_open(init)]
-    sides = [(_network("self"), Root("/", ())), (_network(str(init)), Root(f"/proc/{init}/root", of_container(init)))]
+    inside = Root(f"/proc/{init}/root", of_container(init))
+    sides = [(_network("self"), Host(forward.pools)), (_network(str(init)), inside)]
     if start_time(init) != started:  # All that was opened may be another process's by now, even one of the host.
         raise DriverError("the container has ended")
     if forward.is_inside:

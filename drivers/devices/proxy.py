@@ -114,6 +114,7 @@ def _start(plug: Plug) -> list[Part]:
             drop=drop if device.get("security.uid") or device.get("security.gid") else None,
             says_who=is_true(device.get("proxy_protocol")),
             file=plug.directory / f"proxy.{mark(plug.name)}.pid",
+            pools=plug.pools,
         )
     ]
 

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from lxdnode.drivers.config import Key, boolean, is_false
+from lxdnode.drivers.devices import sources
 from lxdnode.drivers.devices.device import Device, DeviceType, Part, Plug
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.idmap import to_host
@@ -101,6 +102,8 @@ def _numbers(plug: Plug, kind: int, word: str) -> tuple[int, int]:
         path = device.get("path") or device["source"]
         return _integer(device, "major", path), _integer(device, "minor", path)
     source = _source(device)
+    if sources.in_pool(source, plug.pools):  # A link there, or a node of an image, could name any device of the host.
+        raise DriverError(f"Source '{source}' of device '{plug.name}' lies in a storage pool: give major and minor")
     try:
         found = source.stat()
     except OSError:

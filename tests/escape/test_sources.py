@@ -1,4 +1,4 @@
-"""A directory of one container is the source of a disk, and root in that container puts a link in its place."""
+"""A directory of one container is named in a device, and root in that container puts a link in its place."""
 
 from pathlib import Path
 
@@ -6,6 +6,7 @@ import pytest
 
 from tests.escape.conftest import Guest, Outside
 from tests.harness.daemons import ApiError
+from tests.harness.echo import serve, talk
 
 pytestmark = pytest.mark.slow
 
@@ -42,3 +43,33 @@ def test_links_of_the_host_are_followed(guest: Guest, outside: Outside) -> None:
         **{one: {"type": "disk", "source": str(outside.path / one), "path": f"/{one}"} for one in ("pool", "host")}
     )
     assert guest.run("cat /pool /host") == (0, f"seen\n{outside.secret}")
+
+
+def test_a_proxy_connects_through_no_link_in_a_pool(guest: Guest) -> None:
+    """It comes as root of the host, so the daemon's own socket obeyed the container."""
+    guest.power("start")
+    there = f"unix:{guest.rootfs}/app"
+    guest.plug(px={"type": "proxy", "bind": "container", "listen": "tcp:127.0.0.1:8080", "connect": there})
+    inside = ["nsenter", "--net", "--target", str(guest.server.get(f"{guest.url}/state")["pid"])]
+    assert guest.run(f"ln -s {guest.server.directory}/unix.socket /app") == (0, "")
+    with pytest.raises(AssertionError, match="closed without an answer|reset"):
+        talk(inside, "tcp:127.0.0.1:8080", "GET /1.0/certificates HTTP/1.1\r\nHost: lxd\r\n\r\n")
+    assert guest.run("rm /app") == (0, "")
+    with serve([], "unix:app", directory=str(guest.rootfs)):
+        assert talk(inside, "tcp:127.0.0.1:8080", "hello").endswith(" hello")
+
+
+def test_a_proxy_listens_behind_no_link_in_a_pool(guest: Guest, given: Path, outside: Outside) -> None:
+    """It took the place of any socket of the host with that name."""
+    with pytest.raises(ApiError, match="given is a link in a storage pool"):
+        guest.plug(px={"type": "proxy", "listen": f"unix:{given}/app", "connect": "tcp:127.0.0.1:80"})
+    assert outside.is_untouched()
+    guest.plug(px={"type": "proxy", "listen": f"unix:{guest.rootfs}/app", "connect": "tcp:127.0.0.1:80"})
+    assert (guest.rootfs / "app").is_socket()
+
+
+def test_no_node_is_found_through_a_link_in_a_pool(guest: Guest, given: Path, outside: Outside) -> None:
+    """The container chose which device of the host it got."""
+    (outside.path / "node").symlink_to("/dev/loop-control")
+    with pytest.raises(ApiError, match="lies in a storage pool"):
+        guest.plug(node={"type": "unix-char", "source": str(given / "node"), "path": "/dev/node"})
