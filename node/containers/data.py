@@ -14,7 +14,6 @@ import trio
 
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.devices.registry import root_disk
-from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import archive, tree
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.undo import Undo
@@ -214,7 +213,7 @@ class Data:
         """Does a part of `finish`. One that fails (a pool that is away) is logged and tried at the next start."""
         try:
             await work(*arguments)
-        except (DriverError, NodeError) as error:
+        except Exception as error:  # Whatever it is: the daemon would end, and each one after it.
             logger.error("work of a former daemon is still unfinished", error=str(error))
             return False
         return True

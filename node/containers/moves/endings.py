@@ -9,13 +9,12 @@ from typing import TypeVar
 import structlog
 import trio
 
-from lxdnode.drivers.errors import DriverError
 from lxdnode.node.containers.backups.files import remove as remove_backups
 from lxdnode.node.containers.intents import MOVES, Move
 from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.moves import rules as move_rules
 from lxdnode.node.containers.records import CONTAINERS, KIND, Container
-from lxdnode.node.errors import NodeError, NotFound, Unavailable
+from lxdnode.node.errors import NotFound, Unavailable
 from lxdnode.node.node import Node
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
@@ -63,7 +62,7 @@ class Endings:
                 await self._settle(id)
         except Unavailable:
             return False
-        except (DriverError, NodeError) as error:
+        except Exception as error:  # Whatever it is: the daemon would end, and each one after it.
             logger.error("data of a move are still here", container=id, error=str(error))
         return True
 

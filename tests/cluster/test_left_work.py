@@ -1,0 +1,55 @@
+"""Work on containers that a former daemon has left, and that the host refuses, does not end the next daemon."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lxdnode.node.containers.intents import MOVES, VOLUMES, Move, VolumeWork
+from lxdnode.node.containers.records import CONTAINERS
+from lxdnode.node.durable import Notes
+from lxdnode.node.store.documents import View
+from lxdnode.raft import recovery
+from tests.cluster.conftest import PREFIX
+from tests.harness.daemons import Cluster, Daemon
+
+pytestmark = pytest.mark.slow
+
+READ_ONLY = 'mount --bind -o ro "$0" "$0" && exec "$@"'
+
+
+@pytest.fixture
+def dead(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
+    """A member with the container `c1`, whose daemon was killed."""
+    made = Cluster(directory / tmp_path.name[-8:], 1, PREFIX + "l", "10.92.8")
+    try:
+        made.start().form(
+            storage_pools=[{"name": "default", "driver": "dir"}],
+            profiles=[{"name": "default", "devices": {"root": {"type": "disk", "path": "/", "pool": "default"}}}],
+        )
+        made[1].post("/1.0/containers", {"name": "c1", "source": {"type": "none"}})
+        made[1].kill()
+        yield made[1]
+    finally:
+        made.stop()
+
+
+def test_a_rename_in_a_pool_that_has_become_read_only_waits_for_a_later_daemon(dead: Daemon) -> None:
+    id = View(recovery.read(dead.directory / "raft").state).named(CONTAINERS, "c1")[0]
+    volumes, program = dead.directory / "storage-pools/default/containers", dead.program
+    Notes(dead.directory / "notes").put(VOLUMES, id, VolumeWork("rename", "default", "c1", "c2"))
+    (volumes / "c1").rename(volumes / "c2")
+    dead.program = ["unshare", "--mount", "sh", "-c", READ_ONLY, str(volumes), *program]
+    dead.start().wait_ready()
+    dead.kill()
+    dead.program = program
+    dead.start().wait_ready()
+    assert [path.name for path in volumes.iterdir()] == ["c1"]
+
+
+def test_what_a_move_has_left_and_cannot_be_removed_waits_for_a_later_daemon(dead: Daemon) -> None:
+    notes = Notes(dead.directory / "notes")
+    notes.put(MOVES, "gone", Move("receive", "default", "c2", []))
+    (dead.directory / "containers/c2").mkdir()  # In the place of its link.
+    dead.start().wait_ready()
+    assert notes.names(MOVES) == ["gone"]
