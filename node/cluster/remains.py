@@ -29,7 +29,6 @@ _LOOK = 10.0
 
 async def tend(node: Node, nouns: Nouns, own: Log) -> None:
     """Drops what is left whenever this member leads, until cancelled: who has removed a member may never come back."""
-    await node.ready.wait()  # MAAS is told in the background, which a daemon that starts does not have yet.
     while True:
         await own.leading()
         for number in _with_parts(node.store.view()):

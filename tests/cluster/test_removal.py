@@ -346,3 +346,20 @@ def test_a_remover_that_leads_at_its_start_frees_the_addresses_in_maas(three: Cl
         remover.program = [sys.executable, "-c", SLOW_POOLS]
         assert take_death(remover)
         within(10, "MAAS has forgotten it", lambda: known.devices == {})
+
+
+def test_a_removal_that_is_asked_of_a_daemon_that_starts_frees_the_addresses_in_maas(three: Cluster) -> None:
+    """It was answered with an error though it was done, and MAAS was never told. So was a recovery."""
+    remover, removed = three[1], three[3]
+    with maas.serve(host_of(remover), [member.name for member in three.members]) as known:
+        remover.patch("/1.0", {"config": {"maas.api.url": known.url, "maas.api.key": known.key}})
+        removed.patch("/1.0", {"config": {"maas.machine": removed.name}})
+        eth0 = {"type": "nic", "nictype": "p2p", "name": "eth0", "maas.subnet.ipv4": "containers"}
+        removed.post("/1.0/containers?target=m3", {"name": "c1", "source": {"type": "none"}, "devices": {"eth0": eth0}})
+        assert known.devices
+        remover.end()
+        remover.program = [sys.executable, "-c", SLOW_POOLS.replace("sleep(3)", "sleep(8)")]
+        remover.start().wait_ready_without_quorum()
+        within(5, "it can write", lambda: remover.request("PATCH", "/1.0/profiles/default", {})[0] == 200)
+        remover.delete("/1.0/cluster/members/m3?force=1")
+        within(15, "MAAS has forgotten it", lambda: known.devices == {})

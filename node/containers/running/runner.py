@@ -79,6 +79,8 @@ class Runner(LiveContainers):
         self._resources = Resources(storage, self.layout, self._live)
         self._hotplug = Hotplug(self._live, self.apply)
         self._lxcfs = Lxcfs(node.directory, self._live)
+        self._nursery: trio.Nursery
+        self._early: list[Callable[[], Awaitable[None]]] = []
         self.maas = Registration(node, self.look_after)
 
     async def run(self, serve_guest: Handler, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -99,6 +101,8 @@ class Runner(LiveContainers):
             await self._lxcfs.look()
             await self._take_up_all()
             self.found.set()
+            while self._early:
+                nursery.start_soon(self._early.pop())
             task_status.started()
             nursery.start_soon(self._lxcfs.run, spawner)
             await self._hotplug.run()
@@ -253,8 +257,11 @@ class Runner(LiveContainers):
         return found
 
     def look_after(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
-        """Lets work go on until it ends, or this daemon does."""
-        self._nursery.start_soon(work, *arguments)
+        """Lets work go on until it ends, or this daemon does. It begins once it is known what runs."""
+        if self.found.is_set():
+            self._nursery.start_soon(work, *arguments)
+        else:
+            self._early.append(partial(work, *arguments))
 
     def _watch(self, id: str, live: Live) -> None:
         self._live[id] = live
