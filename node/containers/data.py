@@ -214,7 +214,7 @@ class Data:
         try:
             await work(*arguments)
         except Exception as error:  # Whatever it is: the daemon would end, and each one after it.
-            logger.error("work of a former daemon is still unfinished", error=str(error))
+            logger.error("work of a former daemon is still unfinished", exc_info=error)
             return False
         return True
 

@@ -63,7 +63,7 @@ class Endings:
         except Unavailable:
             return False
         except Exception as error:  # Whatever it is: the daemon would end, and each one after it.
-            logger.error("data of a move are still here", container=id, error=str(error))
+            logger.error("data of a move are still here", container=id, exc_info=error)
         return True
 
     async def _settle(self, id: str) -> bool:

@@ -102,7 +102,7 @@ class Runner(LiveContainers):
             await self._take_up_all()
             self.found.set()
             while self._early:
-                nursery.start_soon(self._early.pop())
+                nursery.start_soon(self._early.pop(0))
             task_status.started()
             nursery.start_soon(self._lxcfs.run, spawner)
             await self._hotplug.run()

@@ -201,10 +201,10 @@ class Snapshots:
                 await self._finish_intent(id, intent)
             except Exception as error:  # Whatever it is, no note of a restore may stay: neither this nor a later one.
                 if intent.work == "rename":
-                    logger.error("work of a former daemon is still unfinished", snapshot=id, error=str(error))
+                    logger.error("work of a former daemon is still unfinished", snapshot=id, exc_info=error)
                     continue
                 name = self._containers.runner.reports.name(intent.container)
-                logger.error("a container may be half restored: restore it again", container=name, error=str(error))
+                logger.error("a container may be half restored: restore it again", container=name, exc_info=error)
             self._forget_intent(id)
         for container, owner, id, snapshot in list(
             snapshot_rules.unfinished(self._node.store.view(), self._node.member)
