@@ -219,13 +219,22 @@ class Data:
         return True
 
     async def _finish_intent(self, id: str, intent: VolumeWork, container: Container | None) -> None:
-        if intent.work == "rename" and container is not None:
+        if intent.work == "rename" and container is not None and container.pool == intent.pool:
             wrong = intent.new if container.name == intent.name else intent.name
+            self._check_unclaimed(id, intent.pool, wrong)
             await self.rename(id, intent.pool, wrong, container.name)
         elif intent.work == "create" and (container is None or container.phase == "pending"):
             await self._remove_unless_named(id, intent)
         elif intent.work == "resize" and container is not None:
             await self.limit(expand(self._node.store.view(), id))
+
+    def _check_unclaimed(self, id: str, pool: str, name: str) -> None:
+        """NodeError when the volume of a name may be another container's: what failed is tried again much later."""
+        view = self._node.store.view()
+        other = view.find(KIND, name)
+        bearer = view.get(CONTAINERS, other) if other and other != id else None
+        if bearer and bearer.pool == pool and (bearer.member == self._node.member or self._storage.shared.has(pool)):
+            raise NodeError(f"The name {name} is that of another container by now: its volume is not renamed")
 
     async def _remove_unless_named(self, id: str, intent: VolumeWork) -> None:
         """Removes what a creation began, unless the name has gone to another container meanwhile."""

@@ -11,7 +11,7 @@ from lxdnode.node.durable import Notes
 from lxdnode.node.store.documents import View
 from lxdnode.raft import recovery
 from tests.cluster.conftest import PREFIX
-from tests.harness.daemons import Cluster, Daemon
+from tests.harness.daemons import ApiError, Cluster, Daemon
 
 pytestmark = pytest.mark.slow
 
@@ -53,3 +53,38 @@ def test_what_a_move_has_left_and_cannot_be_removed_waits_for_a_later_daemon(dea
     (dead.directory / "containers/c2").mkdir()  # In the place of its link.
     dead.start().wait_ready()
     assert notes.names(MOVES) == ["gone"]
+
+
+def leave_a_rename_and_take_the_name(dead: Daemon) -> None:
+    """A daemon cannot end the rename of `c1` to `c2`. Later it makes another container `c2`."""
+    id = View(recovery.read(dead.directory / "raft").state).named(CONTAINERS, "c1")[0]
+    Notes(dead.directory / "notes").put(VOLUMES, id, VolumeWork("rename", "default", "c1", "c2"))
+    (dead.directory / "containers/c2").mkdir()  # In the place of its link.
+    dead.start().wait_ready()
+    (dead.directory / "containers/c2").rmdir()
+    dead.post("/1.0/containers", {"name": "c2", "source": {"type": "none"}})
+
+
+def test_a_rename_that_was_left_is_dropped_once_its_container_is_in_another_pool(dead: Daemon) -> None:
+    """The next daemon gave `c1` the volume of `c2`."""
+    leave_a_rename_and_take_the_name(dead)
+    for member in ("?target=m1", ""):
+        dead.post(f"/1.0/storage-pools{member}", {"name": "other", "driver": "dir"})
+    dead.post("/1.0/containers/c1", {"migration": True, "pool": "other"})
+    dead.kill()
+    dead.start().wait_ready()
+    assert (dead.directory / "containers/c2/rootfs").is_dir()
+    assert (dead.directory / "containers/c1").resolve().parent.parent.name == "other"
+
+
+def test_a_rename_that_was_left_does_not_have_another_container_deleted(dead: Daemon) -> None:
+    """The next daemon gave the volume of `c2` the name `c1`, and then finished the deletion of that."""
+    leave_a_rename_and_take_the_name(dead)
+    (link := dead.directory / "containers/c1").unlink()
+    link.mkdir()  # The deletion ends after the volume has gone, as by a crash.
+    with pytest.raises(ApiError):
+        dead.delete("/1.0/containers/c1")
+    link.rmdir()
+    dead.kill()
+    dead.start().wait_ready()
+    assert (dead.directory / "storage-pools/default/containers/c2/rootfs").is_dir()
