@@ -53,6 +53,10 @@ def no_more_rules(device: Device) -> None:
     """The rule of a type whose keys bind nothing together."""
 
 
+def nothing_to_see(device: Device, pools: Path | None) -> None:
+    """The look of a type that needs nothing of its host to be valid."""
+
+
 def always(device: Device) -> bool:
     """Whether a device of a type that never comes and goes is there."""
     return True
@@ -76,6 +80,7 @@ class DeviceType:
     what can change in place to what the entry says, once its parts are in the container (`fresh`: nothing was set on
     them yet). `is_there`: whether an optional device is on the host now. `watched`: paths on the host (not directories)
     whose coming and going decides whether it is, or which parts it has.
+    `look` is told where the pools are, and goes into none: a container can keep who does waiting for ever.
     `many`: it stands for whatever matches on the host, so its parts change while its entry does not."""
 
     name: str
@@ -83,7 +88,7 @@ class DeviceType:
     rule: Callable[[Device], None]
     start: Callable[[Plug], list[Part]]
     set: Callable[[Plug, list[Part], bool], Awaitable[None]] = nothing_to_set
-    look: Callable[[Device], None] = no_more_rules
+    look: Callable[[Device, Path | None], None] = nothing_to_see
     is_there: Callable[[Device], bool] = always
     watched: Callable[[Device], list[Path]] = nothing
     many: bool = False

@@ -46,8 +46,9 @@ def _check(device: Device) -> None:
         _check_volume(source)
 
 
-def _look(device: Device) -> None:
-    if device.get("recursive") and not Path(device["source"]).is_dir():
+def _look(device: Device, pools: Path | None) -> None:
+    source = Path(device.get("source", ""))
+    if device.get("recursive") and not sources.in_pool(source, pools) and not source.is_dir():
         raise ValueError(_RECURSIVE)
 
 

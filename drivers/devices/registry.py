@@ -5,6 +5,7 @@ Owns the words for unknown types and for root disks; refuses the rules of one ty
 import re
 from collections.abc import Mapping
 from ipaddress import ip_address
+from pathlib import Path
 
 from lxdnode.drivers.devices.device import Device, DeviceType, no_more_rules
 from lxdnode.drivers.devices.disk import DISK, is_root
@@ -26,7 +27,7 @@ DEVLXD, LXCFS = RESERVED = "/dev/lxd", "/var/lib/lxcfs"
 _NAME = re.compile(r"[/.\-:_a-zA-Z0-9]{1,63}")
 
 
-def validate_devices(devices: Mapping[str, Device], expanded: bool = False) -> None:
+def validate_devices(devices: Mapping[str, Device], expanded: bool = False, pools: Path | None = None) -> None:
     """Checks a local set of devices, or an expanded one, which must have exactly one root disk.
 
     ValueError with LXD's words (spec/config-keys.md 6, "common rules")."""
@@ -42,7 +43,7 @@ def validate_devices(devices: Mapping[str, Device], expanded: bool = False) -> N
         DEVICE_TYPES[kind].table.validate(device)
         DEVICE_TYPES[kind].rule(device)
         if expanded:
-            DEVICE_TYPES[kind].look(device)
+            DEVICE_TYPES[kind].look(device, pools)
         if kind == "disk" and not expanded:
             if device["path"] in paths:
                 raise ValueError(f"More than one disk device uses the same path: {device['path']}.")

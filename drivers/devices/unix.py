@@ -39,14 +39,18 @@ def is_there(device: Device) -> bool:
 
 
 def _watched(device: Device) -> list[Path]:
-    """An optional node."""
-    return [_source(device)] if is_false(device.get("required")) else []
+    """An optional node that gets its numbers from the host."""
+    return [_source(device)] if is_false(device.get("required")) and not device.get("major") else []
 
 
-def _look(device: Device) -> None:
-    if is_false(device.get("required")) or device.get("major"):
+def _look(device: Device, pools: Path | None) -> None:
+    if device.get("major"):
         return
     source = _source(device)
+    if sources.in_pool(source, pools):
+        raise ValueError(f"Source '{source}' lies in a storage pool: give major and minor")
+    if is_false(device.get("required")):
+        return
     if not source.exists():
         raise ValueError("The device path doesn't exist on the host and major/minor wasn't specified.")
     mode = source.stat().st_mode

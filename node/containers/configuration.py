@@ -5,6 +5,7 @@ Owns the words for what does not fit, and that keys of newer servers are kept; r
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 from lxdnode.drivers.devices.device import Device
@@ -29,7 +30,9 @@ NOTHING: Local = ({}, {})
 _NO_POOL = "The container's root device is missing the pool property."
 
 
-def validated(view: View, config: Config, devices: Devices, profiles: list[Any], was: Local) -> tuple[Config, Devices]:
+def validated(
+    view: View, config: Config, devices: Devices, profiles: list[Any], was: Local, pools: Path | None
+) -> tuple[Config, Devices]:
     """The expanded maps, after the local and the expanded ones were validated, and that the pools which disks name are
     there. NodeError with LXD's words.
 
@@ -41,7 +44,7 @@ def validated(view: View, config: Config, devices: Devices, profiles: list[Any],
         validate_devices({name: _judged(known[name], device, was[1].get(name, {})) for name, device in devices.items()})
         expanded, plugged = overlay(profiles, config, devices)
         validate_config(CONTAINER_KEYS.known(expanded))
-        validate_devices(known_devices(plugged), expanded=True)
+        validate_devices(known_devices(plugged), expanded=True, pools=pools)
     except ValueError as error:
         raise NodeError(str(error)) from None
     for device in plugged.values():

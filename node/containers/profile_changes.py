@@ -100,7 +100,7 @@ class ProfileChanges:
                 continue
             try:
                 if check:
-                    rules.check_with_profiles(view, id)
+                    rules.check_with_profiles(view, id, self._runner.host)
                     await checks.check_next_start(self._node, self._runner, id)
                 if is_new:
                     await self._apply_to(expand(view, id), self._in_force.get(profile))

@@ -7,6 +7,7 @@ which an operation shows as its `err`."""
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
@@ -49,11 +50,13 @@ NO_RENAME = "Renaming of running container not allowed"
 
 @dataclass(frozen=True)
 class Host:
-    """The host that a container is on: the number of its member, that daemon's incarnation, and the range of ids."""
+    """The host that a container is on: the number of its member, that daemon's incarnation, and the range of ids.
+    `pools`: the directory in which its storage pools are mounted."""
 
     member: int
     incarnation: int
     range: Range | None
+    pools: Path | None = None
 
 
 @dataclass(frozen=True)
@@ -103,7 +106,9 @@ def reserve(draft: Draft, id: str, wanted: Wanted, host: Host, operation: str) -
         raise NodeError("Requested architecture isn't supported by this host")
     own, kept = volatile.split(filled(wanted.config))
     local = {name: filled(entry) for name, entry in wanted.devices.items()}
-    config, devices = configuration.validated(draft, own, local, [profile for _, profile in profiles], wanted.was)
+    config, devices = configuration.validated(
+        draft, own, local, [profile for _, profile in profiles], wanted.was, host.pools
+    )
     kept |= {"volatile.apply_template": wanted.trigger} if wanted.trigger else {}
     kept = volatile.fill(draft, id, kept, devices)
     volatile.set_map(draft, id, host.member, host.range, config, kept)
@@ -166,7 +171,7 @@ def update(
     own, kept = volatile.split(filled(config))
     local = {name: filled(entry) for name, entry in devices.items()}
     was = (own, local) if is_restored else (old.container.config, old.container.devices)
-    expanded, plugged = configuration.validated(draft, own, local, [profile for _, profile in found], was)
+    expanded, plugged = configuration.validated(draft, own, local, [profile for _, profile in found], was, host.pools)
     configuration.check_root_disk(old.container, plugged, local)
     if not is_restored:
         configuration.check_addresses(draft, old.container.member, plugged, old.devices)
@@ -194,12 +199,12 @@ def put(draft: Draft, id: str, old: Container, new: Container) -> None:
     _refer(draft, id, _targets(draft, old), _targets(draft, new))
 
 
-def check_with_profiles(view: View, id: str) -> None:
+def check_with_profiles(view: View, id: str, host: Host) -> None:
     """NodeError with LXD's words when a container is not valid with its profiles, of which one may have changed."""
     found = expand(view, id)
     profiles = [profile for _, profile in configuration.find_profiles(view, found.profiles)]
     own, devices = found.container.config, found.container.devices
-    configuration.validated(view, own, devices, profiles, (own, devices))
+    configuration.validated(view, own, devices, profiles, (own, devices), host.pools)
 
 
 def check_volatile(old: Expanded, config: Mapping[str, str]) -> None:

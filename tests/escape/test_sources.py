@@ -1,10 +1,13 @@
 """A directory of one container is named in a device, and root in that container puts a link in its place."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from tests.escape.conftest import Guest, Outside
+from tests.escape.test_commands import deaf_files, fuse, keeps_answering, mounts  # noqa: F401
 from tests.harness.daemons import ApiError
 from tests.harness.echo import serve, talk
 
@@ -73,3 +76,33 @@ def test_no_node_is_found_through_a_link_in_a_pool(guest: Guest, given: Path, ou
     (outside.path / "node").symlink_to("/dev/loop-control")
     with pytest.raises(ApiError, match="lies in a storage pool"):
         guest.plug(node={"type": "unix-char", "source": str(given / "node"), "path": "/dev/node"})
+
+
+@contextmanager
+def deaf_link(guest: Guest) -> Iterator[None]:
+    """/given leads to files that never answer. Root inside can guess the number that its init has on the host."""
+    pid = guest.server.get(f"{guest.url}/state")["pid"]
+    with deaf_files(guest, mounts(guest), "/mnt"):
+        assert guest.run(f"rm -rf /given; ln -s /proc/{pid}/root/mnt/never /given") == (0, "")
+        yield
+
+
+def test_a_change_of_the_configuration_does_not_look_into_a_pool(guest: Guest, fuse: None) -> None:  # noqa: F811
+    """The whole daemon waited there, to learn whether the source of a recursive disk is a directory."""
+    guest.power("start")
+    assert guest.run("mkdir /given") == (0, "")
+    guest.plug(given={"type": "disk", "source": str(guest.rootfs / "given"), "path": "/disk", "recursive": "true"})
+    with deaf_link(guest):
+        assert guest.server.request("PATCH", guest.url, {"config": {"user.any": "1"}}, timeout=5)[0] == 200
+
+
+def test_no_node_is_waited_for_in_a_pool(guest: Guest, fuse: None) -> None:  # noqa: F811
+    """The whole daemon waited there, as soon as the link appeared."""
+    guest.power("start")
+    node = {"type": "unix-char", "source": str(guest.rootfs / "given" / "node"), "path": "/dev/n", "required": "false"}
+    guest.plug(node=node | {"major": "1", "minor": "3"})
+    with deaf_link(guest):
+        keeps_answering(guest)
+    assert guest.run("rm /given") == (0, "")
+    with pytest.raises(ApiError, match="lies in a storage pool"):
+        guest.plug(node=node)

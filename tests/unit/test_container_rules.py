@@ -103,7 +103,7 @@ def test_keys_of_newer_servers_are_kept_and_never_stand_in_the_way(world: World)
         world.update("c1", config={"snapshots.schedule": "@hourly"})
     with pytest.raises(NodeError, match="Invalid device configuration key for disk: io.cache"):
         world.update("c1", devices={"root": plugged["root"] | {"io.cache": "none"}})
-    world.do(lambda draft: rules.check_with_profiles(draft, "c1"))
+    world.do(lambda draft: rules.check_with_profiles(draft, "c1", HOST))
     world.do(lambda draft: profile_rules.create(draft, Profile(name="new", config={"cloud-init.user-data": "x"})))
     world.update("c1", config={}, devices=ROOT, profiles=["default", "new"])
     with pytest.raises(Invalid, match="Unknown configuration key: cluod-init"):

@@ -60,7 +60,6 @@ class Resources:
         groups, rates = live.running.groups, self._rates(live.wanted, rootfs)
         wanted = [*settings(live.applied, self._layout), *limits.disk_rates(self._layout, rates)]
         groups.write(one for one in wanted if groups.read(one.controller, one.file) is not None)
-        self.write_cpus(self.balance({}))
 
     def _rates(self, devices: Devices, rootfs: Path) -> dict[str, list[Rates]]:
         """The rates of each block device that a limited disk of the container is on."""

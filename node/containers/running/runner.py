@@ -20,7 +20,7 @@ from lxdnode.drivers.runtime.configure import Configuration
 from lxdnode.drivers.runtime.containers import Running, Runtime
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.runtime.spawning import open_spawner
-from lxdnode.drivers.storage.base import STATE
+from lxdnode.drivers.storage.base import POOLS, STATE
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import rules, volatile
 from lxdnode.node.containers.maas.registration import Registration
@@ -111,7 +111,9 @@ class Runner(LiveContainers):
     def host(self) -> rules.Host:
         """This one, as documents of its containers need it."""
         member = find_member(self._node.store.view(), self._node.member)
-        return rules.Host(self._node.member, member.incarnation if member else 0, self.range)
+        return rules.Host(
+            self._node.member, member.incarnation if member else 0, self.range, self._node.directory / POOLS
+        )
 
     async def start(
         self, id: str, event: str = "container-started", *, stateful: bool = False, held: bool = False
@@ -140,7 +142,8 @@ class Runner(LiveContainers):
             self._watch(id, live)
             await self._plugging.complete(found, live)
             if stateful:
-                self._resources.renew(live, rootfs)
+                await reach(id, self._resources.renew, live, rootfs)
+                self._resources.write_cpus(self._resources.balance({}))
             save_applied(paths.applied, live)
         self._resources.write_cpus({other: cpus for other, cpus in chosen.items() if other != id})
         if _has_state(rootfs):
@@ -181,7 +184,7 @@ class Runner(LiveContainers):
             paths,
             rootfs,
             idmapped=idmapped,
-            limits=self._resources.of_start(found.config, found.devices, rootfs, cpus),
+            limits=await reach(found.id, self._resources.of_start, found.config, found.devices, rootfs, cpus),
             parts=for_lxc(plugged),
             apparmor=self.apparmor,
         )
