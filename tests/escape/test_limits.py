@@ -77,10 +77,10 @@ def test_a_subvolume_is_no_way_around_the_limit(limited: Guest) -> None:
 
 def test_who_breaks_off_connections_fills_no_log(guest: Guest) -> None:
     guest.power("start")
-    sock = guest.server.directory / "devices" / guest.name / "devlxd/sock"
-    root = Path(f"/proc/{guest.server.get(f'{guest.url}/state')['pid']}").stat().st_uid
+    init = Path(f"/proc/{guest.server.get(f'{guest.url}/state')['pid']}")
+    root, folder = init.stat().st_uid, init / "root/dev/lxd"
     subprocess.run(
-        ["/usr/bin/python3", "-c", LISTENER, sock], user=root, group=root, extra_groups=[], cwd="/", check=True
+        ["/usr/bin/python3", "-c", LISTENER, "sock"], user=root, group=root, extra_groups=[], cwd=folder, check=True
     )
     time.sleep(0.5)
     assert "request of a container failed" not in guest.server.output()
