@@ -35,7 +35,7 @@ def check(criu: int, init: int) -> None:
     for path in (word.partition(":")[2] for word in _options(criu, "--ext-mount-map") if ":" in word):
         with suppress(OSError):  # What is gone, such as lxcfs, was not mounted.
             given.add(_shown(path))
-    groups = list(_options(criu, "--cgroup-root"))
+    groups = [f"/{name.lstrip('/')}" for name in _options(criu, "--cgroup-root")]  # liblxc has no slash in version 2.
 
     def is_own(one: Mounted) -> bool:
         tops = [root.root, *groups] if one.device == root.device else groups
