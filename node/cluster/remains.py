@@ -24,7 +24,8 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 Rule = Callable[[Draft], None]
 _LOOK = 10.0
-"""Seconds between two looks for what is left of removed members."""
+"""Seconds between two looks for what is left of removed members. Rejected: to look at each change of the log, which
+would add work to every write."""
 
 
 async def tend(node: Node, nouns: Nouns, own: Log) -> None:

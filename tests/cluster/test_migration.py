@@ -5,20 +5,19 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
-from trio_websocket import wrap_client_stream
 
 from lxdnode.node.migration.messages import Header, encode_header
 from tests.cluster.conftest import paired
 from tests.harness.counter import without_criu
 from tests.harness.daemons import PASSWORD, ApiError, Daemon, within
 from tests.harness.monitor import Monitor
+from tests.harness.other_server import sockets_of
 
 pytestmark = pytest.mark.slow
 
@@ -32,17 +31,11 @@ def pair(directory: Path, image: bytes) -> Iterator[tuple[Daemon, Daemon]]:
 
 async def stall(sink: Daemon, made: dict[str, Any], meanwhile: Callable[[], object]) -> None:
     """Is the source for an operation, and sends no files."""
-    async with AsyncExitStack() as streams, trio.open_nursery() as nursery:
-        sockets = {}
-        for name, secret in made["metadata"].items():
-            stream: Any = await streams.enter_async_context(await trio.open_unix_socket(str(sink.socket)))
-            path = f"/1.0/operations/{made['id']}/websocket?secret={secret}"
-            sockets[name] = await wrap_client_stream(nursery, stream, "lxd", path)
+    async with sockets_of(sink, made) as sockets:
         await sockets["control"].send_message(encode_header(Header(features=frozenset({"delete"}))))
         await sockets["control"].get_message()
         await sockets["fs"].get_message()  # Now it waits for files.
         await trio.to_thread.run_sync(meanwhile)
-        nursery.cancel_scope.cancel()
 
 
 def mark(server: Daemon, name: str, text: str) -> None:

@@ -62,3 +62,13 @@ def guest(server: Daemon, fingerprint: str) -> Iterator[Guest]:
     server.post("/1.0/containers", {"name": "evil", "source": {"type": "image", "fingerprint": fingerprint}})
     yield Guest(server, "evil")
     server.lxc("delete", "--force", "evil", check=False)
+
+
+@pytest.fixture
+def fuse() -> Iterator[None]:
+    """Everybody may use /dev/fuse, as on any Debian."""
+    device = Path("/dev/fuse")
+    mode = device.stat().st_mode
+    device.chmod(0o666)
+    yield
+    device.chmod(mode & 0o777)

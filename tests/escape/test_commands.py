@@ -37,16 +37,6 @@ def test_no_process_of_the_host_can_be_seized_before_it_is_the_command(guest: Gu
     assert str(Path(sys.executable).resolve()) not in seized
 
 
-@pytest.fixture
-def fuse() -> Iterator[None]:
-    """Everybody may use /dev/fuse, as on any Debian."""
-    device = Path("/dev/fuse")
-    mode = device.stat().st_mode
-    device.chmod(0o666)
-    yield
-    device.chmod(mode & 0o777)
-
-
 @contextmanager
 def deaf_files(guest: Guest, *words: str, before: Callable[[], None] = lambda: None) -> Iterator[None]:
     """Files that root inside serves, as `deaf.py` is told. `before`: what comes right before that."""

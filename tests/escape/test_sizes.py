@@ -2,15 +2,16 @@
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from typing import Any
 
 import pytest
 import trio
-from trio_websocket import ConnectionClosed, wrap_client_stream
+from trio_websocket import ConnectionClosed
 
 from lxdnode.node.migration.messages import BLOCK, Header, Snapshot, encode_header
 from tests.harness.daemons import Daemon
+from tests.harness.other_server import sockets_of
 
 pytestmark = pytest.mark.slow
 VOLUMES = "/1.0/storage-pools/default/volumes/custom"
@@ -26,12 +27,7 @@ def without_disk(server: Daemon) -> Iterator[None]:
 
 
 async def _send(server: Daemon, made: dict[str, Any], header: Header) -> None:
-    async with AsyncExitStack() as opened, trio.open_nursery() as nursery:
-        sockets = {}
-        for name, secret in made["metadata"].items():
-            connected: Any = await opened.enter_async_context(await trio.open_unix_socket(str(server.socket)))
-            path = f"/1.0/operations/{made['id']}/websocket?secret={secret}"
-            sockets[name] = await wrap_client_stream(nursery, connected, "lxd", path)
+    async with sockets_of(server, made) as sockets:
         with suppress(ConnectionClosed):  # The operation says why.
             await sockets["control"].send_message(encode_header(header))
             await sockets["control"].get_message()
@@ -39,7 +35,6 @@ async def _send(server: Daemon, made: dict[str, Any], header: Header) -> None:
                 await sockets["fs"].send_message(b"x" * SIZE)
                 await sockets["fs"].send_message("")
             await sockets["control"].get_message()
-        nursery.cancel_scope.cancel()
 
 
 def arrive(

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.escape.conftest import Guest, Outside
-from tests.escape.test_commands import deaf_files, fuse, keeps_answering, mounts  # noqa: F401
+from tests.escape.test_commands import deaf_files, keeps_answering, mounts
 from tests.harness.daemons import ApiError
 from tests.harness.echo import serve, talk
 
@@ -87,7 +87,7 @@ def deaf_link(guest: Guest) -> Iterator[None]:
         yield
 
 
-def test_a_change_of_the_configuration_does_not_look_into_a_pool(guest: Guest, fuse: None) -> None:  # noqa: F811
+def test_a_change_of_the_configuration_does_not_look_into_a_pool(guest: Guest, fuse: None) -> None:
     """The whole daemon waited there, to learn whether the source of a recursive disk is a directory."""
     guest.power("start")
     assert guest.run("mkdir /given") == (0, "")
@@ -96,7 +96,7 @@ def test_a_change_of_the_configuration_does_not_look_into_a_pool(guest: Guest, f
         assert guest.server.request("PATCH", guest.url, {"config": {"user.any": "1"}}, timeout=5)[0] == 200
 
 
-def test_no_node_is_waited_for_in_a_pool(guest: Guest, fuse: None) -> None:  # noqa: F811
+def test_no_node_is_waited_for_in_a_pool(guest: Guest, fuse: None) -> None:
     """The whole daemon waited there, as soon as the link appeared."""
     guest.power("start")
     node = {"type": "unix-char", "source": str(guest.rootfs / "given" / "node"), "path": "/dev/n", "required": "false"}

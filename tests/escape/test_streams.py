@@ -8,19 +8,20 @@ import subprocess
 import tarfile
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
-from trio_websocket import ConnectionClosed, wrap_client_stream
+from trio_websocket import ConnectionClosed
 
 from lxdnode.drivers.host.idmap import Entry, IdMap
 from lxdnode.node.migration.messages import BTRFS, Header, Snapshot, decode_header, encode_header
 from tests.escape.conftest import Guest, Outside
 from tests.harness.counter import CAN, can
 from tests.harness.daemons import ApiError, Daemon
+from tests.harness.other_server import sockets_of
 
 pytestmark = pytest.mark.slow
 
@@ -135,12 +136,7 @@ def test_a_stream_builds_upon_nothing_that_is_another_containers(server: Daemon,
 
 
 async def _send(server: Daemon, made: dict[str, Any], header: Header, streams: Sequence[bytes]) -> None:
-    async with AsyncExitStack() as opened, trio.open_nursery() as nursery:
-        sockets = {}
-        for name, secret in made["metadata"].items():
-            connected: Any = await opened.enter_async_context(await trio.open_unix_socket(str(server.socket)))
-            path = f"/1.0/operations/{made['id']}/websocket?secret={secret}"
-            sockets[name] = await wrap_client_stream(nursery, connected, "lxd", path)
+    async with sockets_of(server, made) as sockets:
         await sockets["control"].send_message(encode_header(header))
         answer = await sockets["control"].get_message()
         assert isinstance(answer, bytes) and decode_header(answer).fs == BTRFS
@@ -150,7 +146,6 @@ async def _send(server: Daemon, made: dict[str, Any], header: Header, streams: S
                 await sockets["fs"].send_message("")
             if len(streams) > len(header.snapshots):  # Else the server waits for more.
                 await sockets["control"].get_message()
-        nursery.cancel_scope.cancel()
 
 
 def arrive(
