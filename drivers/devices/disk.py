@@ -90,7 +90,8 @@ def _offered(plug: Plug, source: Path, recursive: bool, read_only: bool) -> Path
     kept = plug.keep("disk", "mnt")
     if not plug.path and (way := sources.in_pool(source, plug.pools)):
         with sources.pinned(*way) as found:
-            mounts.hold(Path(f"/proc/self/fd/{found}"), kept, recursive, read_only)
+            # What root in a container has made set-user-id belongs to the host's root there.
+            mounts.hold(Path(f"/proc/self/fd/{found}"), kept, recursive, read_only, set_ids=not plug.idmap)
     elif source.is_block_device():
         _mount_block(plug, source, kept)
     elif _reaches_others(plug):

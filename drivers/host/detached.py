@@ -5,11 +5,12 @@ Owns their numbers; refuses to know what is mounted, and for whom. All raise OSE
 import ctypes
 import os
 
-_OPEN_TREE, _MOVE_MOUNT, _MOUNT_SETATTR = 428, 429, 442
+_OPEN_TREE, _MOVE_MOUNT, _FSOPEN, _FSCONFIG, _FSMOUNT, _MOUNT_SETATTR = 428, 429, 430, 431, 432, 442
+_CLOSE_ON_EXEC, _CREATE = 1, 6
 _CWD, _CLONE, _RECURSIVE, _EMPTY_PATH = -100, 1, 0x8000, 0x1000
 _FROM_EMPTY, _TO_EMPTY = 0x4, 0x40
 _DETACH, _NO_FOLLOW = 2, 8
-_READ_ONLY, _IDMAP, _NO_LINKS = 0x1, 0x00100000, 0x00200000
+_READ_ONLY, _NO_SET_ID, _IDMAP, _NO_LINKS = 0x1, 0x2, 0x00100000, 0x00200000
 PROPAGATION: dict[str, int] = {"unbindable": 1 << 17, "private": 1 << 18, "slave": 1 << 19, "shared": 1 << 20}
 """How mounts below one, and below its source, tell each other of changes."""
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -23,6 +24,16 @@ def copy(source: str | os.PathLike[str], *, recursive: bool = False) -> int:
     """A detached copy of the mount that shows a path, from there on; `recursive`: with those below."""
     flags = _CLONE | os.O_CLOEXEC | (_RECURSIVE if recursive else 0)
     return _call(_OPEN_TREE, _CWD, os.fsencode(source), flags)
+
+
+def in_memory() -> int:
+    """A detached mount of a new and empty tmpfs."""
+    context = _call(_FSOPEN, b"tmpfs", _CLOSE_ON_EXEC)
+    try:
+        _call(_FSCONFIG, context, _CREATE, None, None, 0)
+        return _call(_FSMOUNT, context, _CLOSE_ON_EXEC, 0)
+    finally:
+        os.close(context)
 
 
 def place(tree: int, target: int | str | os.PathLike[str]) -> None:
@@ -47,6 +58,11 @@ def propagate(tree: int, kind: str, *, recursive: bool = False) -> None:
 def make_read_only(tree: int, *, recursive: bool = False) -> None:
     """Has nobody write through it."""
     _change(tree, recursive, _Attributes(set=_READ_ONLY))
+
+
+def ignore_set_ids(tree: int, *, recursive: bool = False) -> None:
+    """Has no program there give its owner's ids, or capabilities, to who runs it."""
+    _change(tree, recursive, _Attributes(set=_NO_SET_ID))
 
 
 def follow_no_links(tree: int, *, recursive: bool = False) -> None:

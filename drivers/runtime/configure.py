@@ -131,8 +131,8 @@ class Configuration:
 
     `idmapped`: the root file system's owners are unshifted on disk and the kernel maps them. `group`: name of the
     control groups, unique on this host. `lxc_log`, `console`: files that liblxc writes. `stopped`: see `_STOP_HOOK`.
-    `mount_hook`: a program that changes the root file system before the start. `apparmor`: the label of its processes,
-    "" where there is no AppArmor; `own_policy`: it may load profiles for itself."""
+    `stage`: a directory for stage.py. `mount_hook`: a program that changes the root file system before the start.
+    `apparmor`: the label of its processes, "" where there is no AppArmor; `own_policy`: it may load profiles."""
 
     name: str
     rootfs: Path
@@ -140,6 +140,7 @@ class Configuration:
     lxc_log: Path
     console: Path
     stopped: Path
+    stage: Path
     idmap: IdMap = ()
     idmapped: bool = False
     readonly: bool = False
@@ -204,13 +205,9 @@ def group_names(group: str) -> tuple[str, str, str]:
 
 
 def _rootfs(configuration: Configuration) -> Iterable[str]:
-    options = [
-        *(["idmap=container"] if configuration.idmapped and configuration.idmap else []),
-        *(["ro"] if configuration.readonly else []),
-    ]
     yield f"lxc.rootfs.path = dir:{configuration.rootfs}"
-    if options:
-        yield f"lxc.rootfs.options = {','.join(options)}"
+    if configuration.readonly:
+        yield "lxc.rootfs.options = ro"
     yield from (f"lxc.idmap = {line}" for entry in configuration.idmap for line in entry.lxc())
     for path in HOST_MOUNTS:
         if Path(path).exists():

@@ -9,24 +9,23 @@ import re
 import signal
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass, replace
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-import msgspec
 import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.cgroup import Groups, Layout, remove
-from lxdnode.drivers.host.idmap import UNCHANGED, IdMap, can_map, mount, unmount
 from lxdnode.drivers.runtime import checkpoint, precopy
-from lxdnode.drivers.runtime.configure import PAYLOAD, Configuration, Mount, group_names, render
+from lxdnode.drivers.runtime.configure import PAYLOAD, Configuration, group_names, render
 from lxdnode.drivers.runtime.criu_images import Pages
 from lxdnode.drivers.runtime.options import Subject
 from lxdnode.drivers.runtime.process import Process, families, parent, waits_for_parent, words
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.runtime.spawning import Spawner
+from lxdnode.drivers.runtime.stage import staged
 from lxdnode.drivers.storage import tree
 
 Target = Literal["stop", "reboot"]
@@ -35,7 +34,6 @@ _FREEZE_LIMIT = 10.0
 _RULE_LIMIT = 10
 _PACE = 1.0
 """Seconds between two starts of a container that reboots: its limits do not count what a start takes of the host."""
-_MAPPED = "idmap=container"
 _AT_ONCE = 40
 """Containers that are taken up at the same time, each in a thread."""
 _GROUPS_PAUSE = 0.5
@@ -180,7 +178,7 @@ class Runtime:
         for planted in filter(os.path.lexists, (self.directory / configuration.name / one for one in _OBEYED)):
             await tree.remove(planted)
         try:
-            async with _mounted(configuration, state is not None) as configuration:
+            async with staged(configuration) as configuration:
                 await trio.to_thread.run_sync(self._prepare, configuration, file)
                 if state is None:
                     pid = await self.spawner.ask(
@@ -275,55 +273,6 @@ class Runtime:
         with contextlib.suppress(DriverError):  # The host is slow, or root inside holds it up: it goes on alone.
             await reach(name, groups.remember)
         return Running(name, init, monitor, groups, stopped) if groups.name or init.alive else None
-
-
-@asynccontextmanager
-async def _mounted(configuration: Configuration, restored: bool) -> AsyncIterator[Configuration]:
-    """A configuration whose file systems the host has mounted meanwhile, where liblxc's own mounts would not do: it
-    looks for them as the container's root, who may not enter a pool; it maps no owners for processes that are restored;
-    and what it makes read-only could be made writable again from inside (see mounts.py)."""
-    idmap, parts = configuration.idmap, list(configuration.parts)
-    async with AsyncExitStack() as stack:
-        if idmap:
-            entries = await _map_of_root(configuration, restored)
-            rootfs = await _mount(stack, configuration, "rootfs", configuration.rootfs, entries, configuration.readonly)
-            configuration = replace(configuration, rootfs=rootfs, idmapped=configuration.idmapped and not entries)
-        for number, part in enumerate(parts):
-            if not (idmap and isinstance(part, Mount)):
-                continue
-            mapped = restored and _MAPPED in part.options
-            if mapped or part.locked:
-                owners = idmap if mapped else ()
-                source = await _mount(stack, configuration, str(number), part.source, owners, part.locked)
-                options = tuple(option for option in part.options if option != _MAPPED)
-                parts[number] = msgspec.structs.replace(part, source=source, options=options)
-        yield replace(configuration, parts=tuple(parts))
-
-
-async def _map_of_root(configuration: Configuration, restored: bool) -> IdMap:
-    """By which the host mounts the root of an unprivileged container. None where liblxc maps the owners, which needs no
-    process for it. A root that has come shifted gets a map too, which changes nothing: through a plain mount of btrfs,
-    root inside could remove subvolumes of other volumes by their numbers."""
-    if configuration.idmapped:
-        return configuration.idmap if restored or configuration.readonly else ()
-    return UNCHANGED if await trio.to_thread.run_sync(can_map, configuration.rootfs) else ()
-
-
-async def _mount(
-    stack: AsyncExitStack, configuration: Configuration, name: str, source: Path, entries: IdMap, readonly: bool = False
-) -> Path:
-    """Mounts a tree for the time of a start. A daemon that dies leaves it to the next one, like what the host keeps for
-    a disk (drivers/devices/leftovers.py): who removes what is beside it would remove the container's files."""
-    target = configuration.stopped.with_name(f"disk..{name}")
-    stack.push_async_callback(_unmount, target)
-    await trio.to_thread.run_sync(mount, source, target, entries, readonly)
-    return target
-
-
-async def _unmount(target: Path) -> None:
-    """Takes it away, whoever has lost patience: the kernel needs some milliseconds."""
-    with trio.CancelScope(shield=True):
-        await trio.to_thread.run_sync(unmount, target)
 
 
 def _is_monitor(pid: int, name: str) -> bool:

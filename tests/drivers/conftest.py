@@ -56,7 +56,7 @@ class RuntimeHost:
         host = host_range()
         assert host is not None, "root has no subordinate ids"
         entries: IdMap = () if privileged else host.whole()
-        files: Any = {field: self.directory / f"{name}.{field}" for field in ("lxc_log", "console", "stopped")}
+        files: Any = {field: self.directory / f"{name}.{field}" for field in ("lxc_log", "console", "stopped", "stage")}
         group = f"{name}.{uuid4().hex[:8]}"
         return Configuration(
             name=name, rootfs=home / "rootfs", group=group, idmap=entries, idmapped=True, **files, **fields

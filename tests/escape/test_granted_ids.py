@@ -1,4 +1,4 @@
-"""An account of the host whose ids `raw.idmap` gives to the root user of a container."""
+"""An account of the host whose ids `raw.idmap` gives to a user of a container."""
 
 import os
 import subprocess
@@ -39,9 +39,49 @@ def test_it_comes_near_no_volume_while_its_container_starts(granted: Guest, outs
     state, seen = granted.server.directory, outside.path / "seen"
     seen.mkdir()
     os.chown(seen, ACCOUNT, ACCOUNT)
-    places = f"{granted.rootfs}/bin {state}/devices/{granted.name}/."
+    places = f"{granted.rootfs}/bin {state}/devices/{granted.name}/. {state}/starts/{granted.name}/."
     look = f"for place in {places}; do test -e $place && echo $place; done >{seen}/places; true"
     hook = f"lxc.hook.start-host = setpriv --reuid {ACCOUNT} --regid {ACCOUNT} --clear-groups sh -c '{look}'"
     granted.server.patch(granted.url, {"config": {"raw.lxc": hook}})
     granted.power("start")
     assert (seen / "places").read_text() == ""
+
+
+@pytest.mark.parametrize("way", ["rootfs", "volume", "disk"])
+def test_user_65535_gets_nothing_of_the_hosts_root_while_its_container_starts(
+    guest: Guest, outside: Outside, way: str, request: pytest.FixtureRequest
+) -> None:
+    """That user may pass where liblxc finds the files. So may root in another container with the same ids, if an
+    account hands it a descriptor. It could put links among the daemon's notes, and run a set-user-id program."""
+    server, seen = guest.server, outside.path / "seen"
+    server.patch(guest.url, {"config": {"security.idmap.isolated": "true", "raw.idmap": f"both {ACCOUNT} 65535"}})
+    (guest.rootfs / "mnt").mkdir(exist_ok=True)
+    if way == "volume":
+        server.lxc("storage", "volume", "create", "default", "v", "security.shifted=true")
+        request.addfinalizer(lambda: server.lxc("storage", "volume", "delete", "default", "v"))
+        request.addfinalizer(lambda: server.lxc("delete", "--force", guest.name))
+        guest.plug(v={"type": "disk", "pool": "default", "source": "v", "path": "/mnt"})
+    guest.power("start")
+    assert guest.run("cp /bin/busybox /mnt/trap && chmod 4755 /mnt/trap") == (0, "")
+    guest.power("stop")
+    if way == "disk":
+        guest.plug(d={"type": "disk", "source": str(guest.rootfs / "mnt"), "path": "/srv"})
+    seen.touch()
+    os.chown(seen, ACCOUNT, ACCOUNT)
+    look = outside.path / "look"
+    look.write_text(_LOOK.format(state=server.directory, name=guest.name, seen=seen))
+    hook = f"lxc.hook.start-host = setpriv --reuid {ACCOUNT} --regid {ACCOUNT} --clear-groups sh {look}"
+    server.patch(guest.url, {"config": {"raw.lxc": hook}})
+    guest.power("start")
+    assert set(seen.read_text().splitlines()) == {"found a trap"}
+
+
+_LOOK = """exec >{seen}
+for place in {state}/devices/{name} {state}/starts/{name}; do
+    chmod 700 $place; ln -s /etc $place/link && echo "wrote in $place"
+done
+for mount in $(findmnt -rno TARGET | grep ^{state}/); do for trap in $mount/trap $mount/mnt/trap; do
+    test -x $trap && echo "found a trap" || continue
+    test $(stat -c %u $trap) = 0 && ! findmnt -no OPTIONS $mount | grep -q nosuid && echo "$trap makes root"
+done; done; true
+"""

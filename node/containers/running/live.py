@@ -21,7 +21,6 @@ from lxdnode.drivers.devices.device import Part
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import parcels
 from lxdnode.drivers.host.apparmor import AppArmor
-from lxdnode.drivers.host.idmap import IdMap, unused_ids
 from lxdnode.drivers.runtime.configure import Nic
 from lxdnode.drivers.runtime.containers import Running, Target
 from lxdnode.drivers.runtime.reach import reach
@@ -44,6 +43,7 @@ class Paths:
     def __init__(self, directory: Path, name: str) -> None:
         self.logs = directory / "logs" / name
         self.devices = directory / "devices" / name
+        self.stage = directory / "starts" / name
         self.lxc_log = self.logs / "lxc.log"
         self.configuration = self.logs / "lxc.conf"
         self.console = self.logs / "console.log"
@@ -59,23 +59,7 @@ class Paths:
         self.logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.devices.parent.mkdir(mode=0o711, exist_ok=True)
         self.devices.mkdir(exist_ok=True)
-        os.chown(self.devices, 0, 0)
         self.devices.chmod(0o700)
-
-    @contextmanager
-    def passable(self, idmap: IdMap) -> Iterator[None]:
-        """Lets the container's root pass to what is kept for its devices during the block. It may enter all that
-        belongs to ids of its container. Rejected: its own ids, which `raw.idmap` can make those of an account."""
-        os.chown(self.devices, *unused_ids(idmap))
-        try:
-            yield
-        finally:
-            self.close()
-
-    def close(self) -> None:
-        """Ends what `passable` allows, also for a daemon that has died in it."""
-        if self.devices.is_dir():
-            os.chown(self.devices, 0, 0)
 
     def forget_run(self) -> None:
         """Removes the notes of a container that has ended, half written ones too."""

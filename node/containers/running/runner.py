@@ -134,8 +134,7 @@ class Runner(LiveContainers):
             save_plugged(paths.plugged, plugged)
             paths.starting.touch()
             state = await self.checkpoints.kept(id, configuration.parts, undo, held) if stateful else None
-            with paths.passable(found.idmap):
-                running = await self.runtime.start(configuration, paths.configuration, state)
+            running = await self.runtime.start(configuration, paths.configuration, state)
             live = Live(running, found, plugged, listening)
             live.pausing = held
             undo.add(f"kill {found.name}", self._kill, live)

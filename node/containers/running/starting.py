@@ -37,6 +37,7 @@ def configure(
         lxc_log=paths.lxc_log,
         console=paths.console,
         stopped=paths.stopped,
+        stage=paths.stage,
         idmap=found.idmap,
         idmapped=idmapped,
         readonly=is_true(root_disk(found.devices)[1].get("readonly")),
