@@ -2,11 +2,22 @@
 
 import gc
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 
 import trio
 import trio.lowlevel
+
+
+@contextmanager
+def heap_apart() -> Iterator[None]:
+    """The collector of garbage leaves alone what was there before the block, as in a daemon. A search through all that
+    pytest holds would count as the work."""
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
 
 
 @asynccontextmanager
@@ -22,14 +33,11 @@ async def loop_runs(held: float = 0.5) -> AsyncIterator[None]:
             await trio.sleep(0.001)
             worst = max(worst, time.process_time() - before)
 
-    gc.freeze()  # As the daemon does. A search through all that pytest has collected would count as the work.
-    try:
+    with heap_apart():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(tick)
             await trio.lowlevel.checkpoint()
             yield
             await trio.sleep(0.002)
             nursery.cancel_scope.cancel()
-    finally:
-        gc.unfreeze()
     assert worst < held, f"the loop was held for {worst:.2f} s"

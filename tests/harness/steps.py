@@ -7,6 +7,8 @@ from contextlib import contextmanager
 
 import trio
 
+from tests.harness.loops import heap_apart
+
 WISH = (
     b"GET /1.0/events HTTP/1.1\r\nHost: l\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
@@ -35,6 +37,7 @@ def measured() -> Iterator[Steps]:
     steps = Steps()
     trio.lowlevel.add_instrument(steps)
     try:
-        yield steps
+        with heap_apart():
+            yield steps
     finally:
         trio.lowlevel.remove_instrument(steps)
