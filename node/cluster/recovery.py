@@ -217,9 +217,9 @@ class Recovery:
         node, epoch = self._node, session.log.identity.epoch
         self._nouns.containers.keep_unknown(View(session.log.state))
         await self._sessions.adopt(session)
-        kept = self._sessions.keep(f"{KEPT}{epoch}")
         node.become(session.log, node.member)
         self._sessions.follow()
+        kept = self._sessions.keep(f"{KEPT}{epoch}")  # Last: the member works also when this fails.
         return Renewed(epoch, contents.position.index, contents.commit, str(kept), asked)
 
     def _survive(self, draft: Draft) -> None:
