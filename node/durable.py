@@ -6,13 +6,17 @@ intents"): a small file each, written whole and synced. Refuses to know what is 
 import ctypes
 import os
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
+import structlog
 
 from lxdnode.drivers.host.syncing import sync_folder
+from lxdnode.node.errors import is_fault, words_of
 
+logger = structlog.get_logger(__name__)
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -25,6 +29,17 @@ def exchange(one: Path, other: Path) -> None:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code), str(one), None, str(other))
     sync_folder(one.parent)
+
+
+@contextmanager
+def left_work(**about: str) -> Iterator[None]:
+    """Around one piece of work that a former daemon has left; `about` names it in the log. An error ends the block and
+    no more, whatever it is: it would end this daemon, and each one after it. So a note is deleted inside the block."""
+    try:
+        yield
+    except Exception as error:
+        trace = error if is_fault(error) else None
+        logger.error("work that was left is still unfinished", **about, error=words_of(error), exc_info=trace)
 
 
 N = TypeVar("N", bound=msgspec.Struct)

@@ -4,7 +4,6 @@ Owns what a start of the daemon does for them, and in which order; the work itse
 
 from functools import partial
 
-import structlog
 import trio
 
 from lxdnode.node.containers import logs, rules
@@ -19,6 +18,7 @@ from lxdnode.node.containers.profile_changes import ProfileChanges
 from lxdnode.node.containers.records import CONTAINERS, expand
 from lxdnode.node.containers.running.runner import Handler
 from lxdnode.node.containers.snapshots.snapshots import Snapshots
+from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError
 from lxdnode.node.images.images import Images
 from lxdnode.node.networks.networks import Networks
@@ -26,8 +26,6 @@ from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft, View
-
-logger = structlog.get_logger(__name__)
 
 
 class Containers(Lifecycle):
@@ -80,19 +78,17 @@ class Containers(Lifecycle):
             partial(self.runner.checkpoints.finish, self.runner.all()),
             self.snapshots.finish,
             self.backups.finish,
+            partial(self.moves.finish, nursery),
+            self._finish_data,
         ):
-            try:
+            with left_work():  # Its notes may be unreadable.
                 await finish()
-            except Exception:  # Whatever it is: the daemon would end, and each one after it.
-                logger.exception("work of a former daemon is still unfinished")
-        await self.moves.finish(nursery)
+
+    async def _finish_data(self) -> None:
         for id in await self.data.finish():
-            try:
+            with left_work(container=id):
                 found = expand(self._node.store.view(), id)
                 await self.forget(id)
-            except NodeError as error:
-                logger.warning("container not forgotten", id=id, error=str(error))
-            else:
                 self.runner.maas.follow(found)
 
     def reconcilers(self) -> list[Reconciler]:

@@ -3,13 +3,12 @@
 Owns the intents that a daemon which comes back after a crash finishes or undoes (node/DESIGN.md, "Notes and intents");
 refuses to touch documents."""
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import msgspec
-import structlog
 import trio
 
 from lxdnode.drivers.config import parse_size
@@ -19,16 +18,15 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import source
 from lxdnode.node.containers.backups.files import remove as remove_backups
-from lxdnode.node.containers.intents import VOLUMES, VolumeWork
+from lxdnode.node.containers.intents import VOLUMES, VolumeWork, check_owners
 from lxdnode.node.containers.records import BACKUPS, CONTAINERS, KIND, SNAPSHOTS, Container, Expanded, Snapshot, expand
 from lxdnode.node.containers.running.runner import Runner
 from lxdnode.node.containers.snapshots.pauses import pause
 from lxdnode.node.containers.source import Origin
+from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError
 from lxdnode.node.node import Node
 from lxdnode.node.storage.storage import Storage
-
-logger = structlog.get_logger(__name__)
 
 
 def root_size(found: Expanded) -> str:
@@ -99,6 +97,7 @@ class Data:
         """Copies a container with its snapshots, perhaps into another pool."""
         snapshots = [snapshot.name for snapshot in origin.snapshots]
         async with self._node.locks.hold(origin.id, "copy"):
+            check_owners(self._node.notes, origin.id)
             still = pause(self._runner.live(origin.id))
             await self._storage.copy_container(pool, name, origin.container, snapshots, size, still)
 
@@ -202,21 +201,17 @@ class Data:
         the ids of the containers whose documents are to go."""
         view = self._node.store.view()
         for id, intent in list(self._node.notes.all(VOLUMES, VolumeWork)):
-            if await self._can(self._finish_intent, id, intent, view.get(CONTAINERS, id)):
+            with left_work(container=id):
+                await self._finish_intent(id, intent, view.get(CONTAINERS, id))
                 self.forget_intent(id)
         mine = [(id, one) for id, one in view.all(CONTAINERS) if one.member == self._node.member]
-        pending = [id for id, container in mine if container.phase == "pending"]
-        deleting = [(id, container) for id, container in mine if container.phase == "deleting"]
-        return pending + [id for id, one in deleting if await self._can(self.remove_all, id, one)]
-
-    async def _can(self, work: Callable[..., Awaitable[None]], *arguments: Any) -> bool:
-        """Does a part of `finish`. One that fails (a pool that is away) is logged and tried at the next start."""
-        try:
-            await work(*arguments)
-        except Exception as error:  # Whatever it is: the daemon would end, and each one after it.
-            logger.error("work of a former daemon is still unfinished", exc_info=error)
-            return False
-        return True
+        gone = [id for id, container in mine if container.phase == "pending"]
+        for id, container in mine:
+            if container.phase == "deleting":
+                with left_work(container=id):
+                    await self.remove_all(id, container)
+                    gone.append(id)
+        return gone
 
     async def _finish_intent(self, id: str, intent: VolumeWork, container: Container | None) -> None:
         if intent.work == "rename" and container is not None and container.pool == intent.pool:

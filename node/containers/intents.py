@@ -9,7 +9,7 @@ import msgspec
 
 from lxdnode.node.containers.records import CONTAINERS
 from lxdnode.node.durable import Notes
-from lxdnode.node.errors import Unavailable
+from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.store.documents import View
 
 VOLUMES, SHIFTS, CHECKPOINTS, SNAPSHOTS, MOVES = "containers", "owners", "checkpoints", "snapshots", "moves"
@@ -74,6 +74,15 @@ def forget_taken(notes: Notes, view: View, member: int) -> None:
     for kind, name, id in begun:
         if (container := view.get(CONTAINERS, id)) is not None and container.member != member:
             notes.delete(kind, name, durably=True)
+
+
+def check_owners(notes: Notes, id: str) -> None:
+    """NodeError while a shift of a container's files is unfinished; for who holds it. Only the note knows that they are
+    not as the document says: no copy would have it, and no other member."""
+    if id in notes.names(SHIFTS):
+        raise NodeError(
+            "The owners of the container's files are half changed: start it, which finishes that, or restore a snapshot"
+        )
 
 
 def check_finished(notes: Notes, id: str) -> None:

@@ -18,6 +18,7 @@ from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.images.metadata import Metadata
 from lxdnode.drivers.images.pack import pack
+from lxdnode.node.containers.intents import check_owners
 from lxdnode.node.containers.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import NodeError
@@ -53,6 +54,8 @@ async def publish(
     container, _, snapshot = source.name.partition("/")
     id, _container = node.store.view().named(CONTAINERS, container)
     async with node.locks.hold("publish", source.name), node.locks.hold(id, "publish"):
+        if not snapshot:
+            check_owners(node.notes, id)
         found = _find(node.store.view(), id, snapshot)
         compressor = source.compressor or node.settings.get("images.compression_algorithm")
         shifted = decode(found.status.volatile.get(_SHIFTED, ""))

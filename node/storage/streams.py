@@ -23,6 +23,7 @@ from lxdnode.drivers.storage.btrfs.nesting import Inner, Layout
 from lxdnode.drivers.storage.btrfs.places import Place
 from lxdnode.drivers.storage.registry import find
 from lxdnode.drivers.storage.zfs.driver import Zfs
+from lxdnode.node.durable import left_work
 from lxdnode.node.migration.messages import Snapshot, Subvolume
 from lxdnode.node.migration.session import Fits, Sink
 from lxdnode.node.node import Node
@@ -214,11 +215,13 @@ class Streams:
     async def finish(self) -> None:
         """Removes the places that a daemon which died has left, and qgroups without a volume."""
         for path in list(self._directory.glob("*")):
-            await _remove(path)
+            with left_work(path=str(path)):
+                await _remove(path)
         for driver in self._pools.usable():
-            await places.tidy(driver)
-            if driver.capabilities.subvolumes:
-                await trio.to_thread.run_sync(quotas.tidy, driver.mount_point)
+            with left_work(pool=driver.pool):
+                await places.tidy(driver)
+                if driver.capabilities.subvolumes:
+                    await trio.to_thread.run_sync(quotas.tidy, driver.mount_point)
 
 
 async def _describe(path: Path, description: bytes) -> None:

@@ -11,14 +11,13 @@ from datetime import UTC, datetime
 from functools import partial
 
 import msgspec
-import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import block, keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.undo import Undo
-from lxdnode.node.durable import Notes
+from lxdnode.node.durable import Notes, left_work
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.node import Node
 from lxdnode.node.storage import snapshot_rules, volume_rules
@@ -28,7 +27,6 @@ from lxdnode.node.storage.sizes import apply_size
 from lxdnode.node.store.documents import Draft
 from lxdnode.raft.log import Log
 
-logger = structlog.get_logger(__name__)
 SHIFTS, _RESTORES = "volumes", "volume-restores"
 """The kinds of notes, by the volume's id: the owners of its files are being changed; a `Restore`."""
 _LOOK = 60.0
@@ -207,15 +205,11 @@ class VolumeSnapshots:
         for id in sorted({*self._node.notes.names(_RESTORES), *self._with_work()}):
             if self._node.locks.holder(id):
                 continue
-            try:
+            with left_work(volume=id):
                 async with self._node.locks.hold(id, "clean up"):
                     await self._finish_restore(id, self._author)
                     await self._write(self._author, "expire snapshots of a volume", partial(self._condemn, id=id))
                     await self.tidy(id)
-            except (DriverError, NodeError, OSError) as error:
-                logger.error("work on the snapshots of a volume is still unfinished", volume=id, error=str(error))
-            except Exception:  # A fault of ours with one volume would end this daemon, and each one after it.
-                logger.exception("work on the snapshots of a volume is still unfinished", volume=id)
 
     def _with_work(self) -> list[str]:
         view = self._node.store.view()

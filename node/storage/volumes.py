@@ -12,6 +12,7 @@ import msgspec
 from lxdnode.drivers.storage.base import Driver, ImageContent, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.undo import Undo
+from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.members.rules import find_member
 from lxdnode.node.node import Node
@@ -210,14 +211,16 @@ class Volumes:
         all documents."""
         for id, intent in list(self._node.notes.all(_RENAMES, _Rename)):
             async with self._node.locks.hold(id, "rename"):
-                with suppress(NotFound):
-                    await self._name_as_documented(id, intent.names)
-                self._node.notes.delete(_RENAMES, id)
+                with left_work(volume=id):
+                    with suppress(NotFound):
+                        await self._name_as_documented(id, intent.names)
+                    self._node.notes.delete(_RENAMES, id)
         for id in self._node.notes.names(_CHANGES):
             async with self._node.locks.hold(id, "change"):
-                with suppress(NotFound):
-                    await self._configure_as_documented(id)
-                self._node.notes.delete(_CHANGES, id)
+                with left_work(volume=id):
+                    with suppress(NotFound):
+                        await self._configure_as_documented(id)
+                    self._node.notes.delete(_CHANGES, id)
         await self.snapshots.finish()
 
     async def _configure_as_documented(self, id: str) -> None:

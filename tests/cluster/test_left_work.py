@@ -1,13 +1,17 @@
 """Work on containers that a former daemon has left, and that the host refuses, does not end the next daemon."""
 
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from lxdnode.node.containers.intents import MOVES, VOLUMES, Move, VolumeWork
+from lxdnode.node.containers.intents import MOVES, SHIFTS, VOLUMES, Move, VolumeWork
 from lxdnode.node.containers.records import CONTAINERS
+from lxdnode.node.containers.running.owners import Shift
 from lxdnode.node.durable import Notes
+from lxdnode.node.storage import records
+from lxdnode.node.storage.volumes import _RENAMES, _Rename
 from lxdnode.node.store.documents import View
 from lxdnode.raft import recovery
 from tests.cluster.conftest import PREFIX
@@ -88,3 +92,45 @@ def test_a_rename_that_was_left_does_not_have_another_container_deleted(dead: Da
     dead.kill()
     dead.start().wait_ready()
     assert (dead.directory / "storage-pools/default/containers/c2/rootfs").is_dir()
+
+
+def test_a_volume_whose_rename_fails_keeps_no_other_from_its_name(dead: Daemon) -> None:
+    dead.start().wait_ready()
+    for name in ("a", "b"):
+        dead.post("/1.0/storage-pools/default/volumes/custom", {"name": name})
+    dead.kill()
+    view, notes = View(recovery.read(dead.directory / "raft").state), Notes(dead.directory / "notes")
+    volumes = dead.directory / "storage-pools/default/custom"
+    found = sorted(view.all(records.VOLUMES, view.named(records.POOLS, "default")[0]), key=lambda pair: pair[0])
+    first, second = ((id, f"default_{volume.name}") for id, volume in found if volume.kind == "custom")
+    for id, name in (first, second):
+        notes.put(_RENAMES, id, _Rename((name, f"{name}-new")))
+        (volumes / name).rename(volumes / f"{name}-new")
+    dead.program = ["unshare", "--mount", "sh", "-c", READ_ONLY, str(volumes / f"{first[1]}-new"), *dead.program]
+    dead.start().wait_ready()
+    assert (volumes / second[1]).is_dir()
+    assert notes.names(_RENAMES) == [first[0]]
+
+
+def test_nothing_is_made_of_a_container_whose_shift_has_failed(dead: Daemon) -> None:
+    """What was made had half of its owners wrong for good, and so had a container that was moved."""
+    id = View(recovery.read(dead.directory / "raft").state).named(CONTAINERS, "c1")[0]
+    shifted = '[{"Isuid":true,"Isgid":true,"Hostid":200000,"Nsid":0,"Maprange":65536}]'
+    Notes(dead.directory / "notes").put(SHIFTS, id, Shift("[]", shifted))
+    (stubborn := dead.directory / "containers/c1/rootfs/stubborn").touch()
+    subprocess.run(["chattr", "+i", stubborn], check=True)
+    try:
+        dead.start().wait_ready()
+    finally:
+        subprocess.run(["chattr", "-i", stubborn], check=True)
+    for member in ("?target=m1", ""):
+        dead.post(f"/1.0/storage-pools{member}", {"name": "other", "driver": "dir"})
+    for path, body in (
+        ("containers", {"name": "c2", "source": {"type": "copy", "source": "c1"}}),
+        ("containers/c1/snapshots", {"name": "s"}),
+        ("containers/c1/backups", {"name": "b"}),
+        ("containers/c1", {"migration": True, "pool": "other"}),
+        ("images", {"source": {"type": "container", "name": "c1"}}),
+    ):
+        with pytest.raises(ApiError, match="are half changed"):
+            dead.post(f"/1.0/{path}", body)

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-import structlog
 import trio
 
 from lxdnode.drivers.storage import archive, tree
@@ -17,18 +16,18 @@ from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers.backups import format as backup_format
 from lxdnode.node.containers.backups import rules as backup_rules
 from lxdnode.node.containers.backups.files import path_of
+from lxdnode.node.containers.intents import check_owners
 from lxdnode.node.containers.records import Backup, Expanded, Snapshot, expand
 from lxdnode.node.containers.running.runner import Runner
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.containers.snapshots.pauses import pause
-from lxdnode.node.errors import NodeError
+from lxdnode.node.durable import left_work
 from lxdnode.node.members.rules import name_of
 from lxdnode.node.node import Node
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
 
-logger = structlog.get_logger(__name__)
 _STAGE = ".stage-"
 
 
@@ -78,6 +77,7 @@ class Backups:
 
     async def _pack_files(self, container: str, id: str, stage: Path, container_only: bool, compressor: str) -> None:
         async with self._node.locks.hold(container, "backup"):
+            check_owners(self._node.notes, container)
             found, live = expand(self._node.store.view(), container), self._runner.live(container)
             volume = self._storage.container_path(found.container.pool, found.name)
             if live:
@@ -99,6 +99,7 @@ class Backups:
     async def _pack_streams(self, container: str, id: str, stage: Path, container_only: bool, compressor: str) -> None:
         async with AsyncExitStack() as stack:
             async with self._node.locks.hold(container, "backup"):
+                check_owners(self._node.notes, container)
                 found, live = expand(self._node.store.view(), container), self._runner.live(container)
                 snapshots = self._snapshots(found, container_only)
                 index, description = await self._describe(found, snapshots, optimized=True)
@@ -137,13 +138,12 @@ class Backups:
     async def finish(self) -> None:
         """Removes what a daemon that died was making or removing."""
         for path in self._unfinished:
-            await tree.remove(path)
+            with left_work(path=str(path)):
+                await tree.remove(path)
         for container, id in list(backup_rules.unfinished(self._node.store.view(), self._node.member)):
-            try:
+            with left_work(backup=id):
                 self.path(id).unlink(missing_ok=True)
                 await self._forget(container, id)
-            except (OSError, NodeError) as error:
-                logger.error("backup still unfinished", backup=id, error=str(error))
 
     async def _forget(self, container: str, id: str) -> None:
         await self._node.forget(lambda draft: backup_rules.forget(draft, container, id), "forget backup")

@@ -21,6 +21,7 @@ from lxdnode.drivers.storage.base import Still
 from lxdnode.drivers.storage.btrfs import streams as btrfs
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.configuration import find_requested
+from lxdnode.node.containers.intents import check_owners
 from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.migrations.sink import FINAL, ContainerSink
 from lxdnode.node.containers.moves.departures import departing
@@ -127,6 +128,8 @@ class Migrations:
         await self._node.until_ready()
         await connected(sockets, LIVE_NAMES if with_processes else NAMES)
         async with self._node.locks.hold(id, "migrate"):
+            if not snapshot:
+                check_owners(self._node.notes, id)
             view = self._node.store.view()
             leaving, header = None, self._header(view, id, snapshot, container_only)
             if with_processes and header.criu is not None:  # It may have stopped meanwhile.

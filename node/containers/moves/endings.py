@@ -6,7 +6,6 @@ its own, or not there."""
 from collections.abc import Callable
 from typing import TypeVar
 
-import structlog
 import trio
 
 from lxdnode.node.containers.backups.files import remove as remove_backups
@@ -14,13 +13,13 @@ from lxdnode.node.containers.intents import MOVES, Move
 from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.moves import rules as move_rules
 from lxdnode.node.containers.records import CONTAINERS, KIND, Container
+from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NotFound, Unavailable
 from lxdnode.node.node import Node
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
 
 T = TypeVar("T")
-logger = structlog.get_logger(__name__)
 _RETRY = 2.0
 """Seconds between two looks at how a move has ended, while there is no quorum."""
 
@@ -56,14 +55,13 @@ class Endings:
     async def _try_to_settle(self, id: str) -> bool:
         """Ends a move as its document says; False when that takes others who are not there, or have not ended their
         part."""
-        try:
-            await self._node.store.barrier()
-            async with self._node.locks.hold(id, "move"):
-                await self._settle(id)
-        except Unavailable:
-            return False
-        except Exception as error:  # Whatever it is: the daemon would end, and each one after it.
-            logger.error("data of a move are still here", container=id, exc_info=error)
+        with left_work(move=id):
+            try:
+                await self._node.store.barrier()
+                async with self._node.locks.hold(id, "move"):
+                    await self._settle(id)
+            except Unavailable:
+                return False
         return True
 
     async def _settle(self, id: str) -> bool:

@@ -12,7 +12,7 @@ import msgspec
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.runtime.criu_images import Pages
 from lxdnode.drivers.storage import stream
-from lxdnode.node.containers.intents import MOVES, Move
+from lxdnode.node.containers.intents import MOVES, Move, check_owners
 from lxdnode.node.containers.moves import passes
 from lxdnode.node.containers.moves import rules as move_rules
 from lxdnode.node.containers.moves.departures import check_running, departing
@@ -39,6 +39,7 @@ class Moves(Receiving):
         `with_processes`."""
         await self._node.until_ready()
         async with self._containers.exclusive(id, "move"):
+            check_owners(self._node.notes, id)
             live = self._containers.runner.live(id)
             if live is not None and not with_processes:
                 raise NodeError(move_rules.RUNNING)
@@ -150,6 +151,7 @@ class Moves(Receiving):
         which ends them."""
         await self._node.until_ready()
         async with self._containers.exclusive(id, "move"):
+            check_owners(self._node.notes, id)
             if self._containers.runner.live(id) is not None:  # The report of its start may still wait.
                 raise NodeError(move_rules.RUNNING)
             found, snapshots = expand(self._node.store.view(), id), self._data.snapshots(id)

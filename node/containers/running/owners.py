@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 
 import msgspec
-import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
@@ -22,6 +21,7 @@ from lxdnode.drivers.storage.keys import LAST_MAP, SHIFTED
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.intents import SHIFTS
 from lxdnode.node.containers.records import CONTAINERS, Expanded, expand
+from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.node import Node
 from lxdnode.node.storage import volume_copies, volume_rules, volume_snapshots
@@ -30,7 +30,6 @@ from lxdnode.node.storage.records import Volume, on_host
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
 
-logger = structlog.get_logger(__name__)
 Users = Callable[[], Iterable[tuple[str, str, Iterable[Mapping[str, str]]]]]
 """Gives (id, name, entries of its devices) of each container that runs."""
 
@@ -119,14 +118,13 @@ class RootOwners:
     async def finish(self) -> None:
         """Ends the shifts that a daemon of before has begun: copies and images are made of what is recorded."""
         for id in self._shifts.begun():
-            try:
-                found = expand(self._node.store.view(), id)
-                rootfs = self._storage.root(found.container.pool, found.name)
-                await self._shifts.current(id, rootfs, _of_root(found))
-            except NotFound:
-                self.forget(id)
-            except (DriverError, NodeError) as error:
-                logger.error("work of a former daemon is still unfinished", container=id, error=str(error))
+            with left_work(container=id):
+                try:
+                    found = expand(self._node.store.view(), id)
+                    rootfs = self._storage.root(found.container.pool, found.name)
+                    await self._shifts.current(id, rootfs, _of_root(found))
+                except NotFound:
+                    self.forget(id)
 
 
 def _of_root(found: Expanded) -> IdMap:
@@ -216,13 +214,12 @@ class VolumeOwners:
     async def finish(self) -> None:
         """Ends the shifts that a daemon of before has begun: copies are made of what is recorded."""
         for id in self._shifts.begun():
-            try:
-                volume, path = self._find(id)
-                await self._shifts.current(id, path, _of_volume(volume))
-            except NotFound:
-                self._shifts.forget(id)
-            except (DriverError, NodeError) as error:
-                logger.error("work of a former daemon is still unfinished", volume=id, error=str(error))
+            with left_work(volume=id):
+                try:
+                    volume, path = self._find(id)
+                    await self._shifts.current(id, path, _of_volume(volume))
+                except NotFound:
+                    self._shifts.forget(id)
 
 
 def _of_volume(volume: Volume) -> IdMap:

@@ -30,6 +30,7 @@ from lxdnode.node.containers import rules
 from lxdnode.node.containers.intents import CHECKPOINTS, Checkpoint
 from lxdnode.node.containers.records import CONTAINERS, STOPPED, expand
 from lxdnode.node.containers.running.live import Live, Paths
+from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError
 from lxdnode.node.node import Node
 from lxdnode.node.storage.storage import Storage
@@ -146,11 +147,8 @@ class Checkpoints:
         """Completes stops that a daemon of before has begun, and removes states that are half written. `running`: the
         ids of the containers that run."""
         for id, intent in list(self._node.notes.all(CHECKPOINTS, Checkpoint)):
-            try:
+            with left_work(container=id):
                 await self._finish(id, intent, id in running)
-            except (DriverError, NodeError) as error:
-                logger.error("work of a former daemon is still unfinished", container=id, error=str(error))
-            else:
                 self.forget_intent(id)
 
     async def _finish(self, id: str, intent: Checkpoint, runs: bool) -> None:

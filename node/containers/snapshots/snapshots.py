@@ -11,16 +11,16 @@ import msgspec
 import structlog
 
 from lxdnode.drivers.config import is_true
-from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import rules
-from lxdnode.node.containers.intents import SNAPSHOTS, SnapshotWork
+from lxdnode.node.containers.intents import SNAPSHOTS, SnapshotWork, check_owners
 from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.records import CONTAINERS, STOPPED, Container, expand
 from lxdnode.node.containers.running.live import Live
 from lxdnode.node.containers.snapshots import checkpoints
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.containers.snapshots.pauses import pause
+from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.node import Node
 from lxdnode.node.storage.storage import Storage
@@ -47,6 +47,7 @@ class Snapshots:
             self._check_state(container)
         id = str(uuid.uuid4())
         async with self._node.locks.hold(container, "snapshot"), Undo() as undo:
+            check_owners(self._node.notes, container)
             name = name or snapshot_rules.next_name(self._node.store.view(), container)
             owner = self._owner(container)
             snapshot_rules.reserve(Draft(self._node.log.state), container, id, name)  # For its refusals.
@@ -197,23 +198,20 @@ class Snapshots:
         """Ends renames and restores that were begun, removes snapshots that are half made or half gone. A restore that
         fails is given up: the container may be used from now on, and the next daemon would overwrite that."""
         for id, intent in list(self._node.notes.all(SNAPSHOTS, SnapshotWork)):
-            try:
-                await self._finish_intent(id, intent)
-            except Exception as error:  # Whatever it is, no note of a restore may stay: neither this nor a later one.
-                if intent.work == "rename":
-                    logger.error("work of a former daemon is still unfinished", snapshot=id, exc_info=error)
-                    continue
-                name = self._containers.runner.reports.name(intent.container)
-                logger.error("a container may be half restored: restore it again", container=name, exc_info=error)
-            self._forget_intent(id)
-        for container, owner, id, snapshot in list(
-            snapshot_rules.unfinished(self._node.store.view(), self._node.member)
-        ):
-            try:
+            with left_work(snapshot=id):
+                try:
+                    await self._finish_intent(id, intent)
+                except Exception as error:  # Whatever it is, no note of a restore may stay.
+                    if intent.work == "rename":
+                        raise
+                    name = self._containers.runner.reports.name(intent.container)
+                    logger.error("a container may be half restored: restore it again", container=name, exc_info=error)
+                self._forget_intent(id)
+        half = snapshot_rules.unfinished(self._node.store.view(), self._node.member)
+        for container, owner, id, snapshot in list(half):
+            with left_work(snapshot=f"{owner.name}/{snapshot.name}"):
                 await self._volumes.delete(owner.pool, owner.name, snapshot.name)
                 await self._forget(container, id)
-            except (DriverError, NodeError) as error:
-                logger.error("snapshot still unfinished", name=f"{owner.name}/{snapshot.name}", error=str(error))
 
     async def _finish_intent(self, id: str, intent: SnapshotWork) -> None:
         try:
