@@ -114,8 +114,8 @@ class Departure:
         fresh = await self._sessions.begin(lambda target: recovery.renew(target, contents, epoch, change))
         self._nouns.containers.keep_unknown(View(fresh.log.state))
         await self._sessions.adopt(fresh)
-        self._sessions.keep(f"{KEPT}{epoch}")
         self._become(fresh.log, node.member)
+        self._sessions.keep(f"{KEPT}{epoch}")
 
     def _become(self, fresh: Log, number: int) -> None:
         node = self._node
