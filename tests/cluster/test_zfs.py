@@ -53,6 +53,18 @@ def test_a_restore_removes_newer_snapshots_when_it_may(pool: Daemon, fingerprint
     assert pool.get(f"{C1}/snapshots") == [f"{C1}/snapshots/s0"]
 
 
+def test_a_restore_removes_more_snapshots_than_one_change_can_hold(pool: Daemon, fingerprint: str) -> None:
+    """The files were put back, and the documents were not."""
+    create(pool, "tank", "c1", fingerprint)
+    pool.post(f"{C1}/snapshots", {"name": "first"})
+    pool.patch(C1, {"config": {"user.large": "x" * 200_000}})
+    for number in range(6):
+        pool.post(f"{C1}/snapshots", {"name": f"s{number}"})
+    pool.patch(f"{POOLS}/tank/volumes/container/c1", {"config": {"zfs.remove_snapshots": "true"}})
+    pool.put(C1, {"restore": "first"})
+    assert pool.get(f"{C1}/snapshots") == [f"{C1}/snapshots/first"]
+
+
 @pytest.mark.extension("storage_zfs_use_refquota")
 def test_a_limit_leaves_snapshots_out_when_it_is_told_to(pool: Daemon, fingerprint: str) -> None:
     create(pool, "tank", "c1", fingerprint, size="1GiB")

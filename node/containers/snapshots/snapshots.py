@@ -6,6 +6,7 @@ processes (`checkpoints.py` does)."""
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 import msgspec
 import structlog
@@ -179,10 +180,11 @@ class Snapshots:
             if self._containers.runner.reports.waiting(container):  # It tells of the files before, and their id map.
                 raise Unavailable("an earlier start or stop of the container is not reported yet")
             rules.restore_snapshot(draft, container, id, self._containers.host, stateful=stateful)
-            for newer in lost:  # Their data have gone: no document may say that they are there.
-                snapshot_rules.condemn(draft, container, newer)
 
         request = f"restore snapshot {owner.name}/{snapshot.name}"
+        for newer in lost:  # Their data have gone: no document may say that they are there. One change holds few.
+            condemn = partial(snapshot_rules.condemn, container=container, id=newer)
+            await self._node.store.insist(condemn, author=author, request=request)
         await self._node.store.insist(write, author=author, request=request)
         after = expand(self._node.store.view(), container)
         self._containers.runner.maas.follow(after, expand(view, container))
