@@ -13,6 +13,8 @@ from lxdnode.node.containers import rules as container_rules
 from lxdnode.node.containers.records import CONTAINERS
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import NodeError
+from lxdnode.node.images import rules as image_rules
+from lxdnode.node.images.records import IMAGES
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.node import Node
@@ -51,7 +53,7 @@ async def forget(node: Node, nouns: Nouns, number: int) -> None:
         return
     rest: list[Rule] = [partial(noun.remove_member, number=number) for noun in nouns]
     try:
-        for rule in [*_containers(before, number), *_volumes(before, number), *rest]:
+        for rule in [*_containers(before, number), *_volumes(before, number), *_images(before, number), *rest]:
             await node.store.insist(rule, author=f"member:{node.member}", request=f"forget member {member.name}")
     except NodeError as error:
         logger.error("documents of a removed member stay", member=member.name, error=str(error))
@@ -66,6 +68,12 @@ def _containers(view: View, number: int) -> Iterator[Rule]:
     for id in (id for id, container in view.all(CONTAINERS) if container.member == number):
         for rule in snapshot_rules.thin_out(view, id, partial(container_rules.forget, id=id)):
             yield partial(unless_taken_over, id, rule)
+
+
+def _images(view: View, number: int) -> Iterator[Rule]:
+    for fingerprint, _image in view.all(IMAGES):
+        if number in image_rules.holders(view, fingerprint):
+            yield partial(image_rules.lose, fingerprint=fingerprint, member=number)
 
 
 def _volumes(view: View, number: int) -> Iterator[Rule]:

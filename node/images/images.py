@@ -73,9 +73,7 @@ class Images:
     def remove_member(self, draft: Draft, number: int) -> None:
         """Drops a member's placements, and the images that were on it alone."""
         for fingerprint, _image in list(draft.all(IMAGES)):
-            rules.displace(draft, fingerprint, number)
-            if not rules.holders(draft, fingerprint) and draft.get(IMAGES, fingerprint) is not None:
-                rules.condemn(draft, fingerprint)
+            rules.lose(draft, fingerprint, number)
 
     def unknown(self, view: View) -> list[str]:
         """Files of images on this host that no placement speaks of."""

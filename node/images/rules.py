@@ -98,6 +98,13 @@ def displace(draft: Draft, fingerprint: str, member: int) -> None:
         draft.delete(IMAGES, fingerprint)
 
 
+def lose(draft: Draft, fingerprint: str, member: int) -> None:
+    """As `displace`, for a member that was removed: an image that was on it alone is deleted."""
+    displace(draft, fingerprint, member)
+    if not holders(draft, fingerprint) and draft.get(IMAGES, fingerprint) is not None:
+        condemn(draft, fingerprint)
+
+
 def replace(draft: Draft, prefix: str, *, public: bool, auto_update: bool, properties: Mapping[str, str]) -> None:
     """Changes what can be changed of an image."""
     if "" in properties:

@@ -20,6 +20,7 @@ from tests.harness import maas
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 from tests.harness.deaths import ROOT as SOURCES
 from tests.harness.deaths import doom, is_dead, order, take_death
+from tests.harness.images import another
 
 pytestmark = pytest.mark.slow
 
@@ -303,6 +304,16 @@ def test_a_member_is_removed_by_force_however_much_it_holds(three: Cluster) -> N
     assert len(three[2].get("/1.0/cluster/members")) == 2
     assert three[2].get("/1.0/containers") == []
     assert three[2].get("/1.0/storage-pools/default/volumes") == []
+
+
+def test_so_is_one_with_more_images_than_one_change_can_delete(three: Cluster) -> None:
+    """Long aliases stand for thousands of images. They stayed, and so did the member's parts of pools."""
+    for number in range(8):
+        fingerprint = three[3].ask("POST", "/1.0/images", another(number))["metadata"]["fingerprint"]
+        for alias in range(250):
+            three[3].post("/1.0/images/aliases", {"name": f"{number}-{alias:0190}", "target": fingerprint})
+    three[1].delete("/1.0/cluster/members/m3?force=1")
+    assert three[2].get("/1.0/images") == []
 
 
 def _die_before_the_pieces(remover: Daemon, removed: Daemon) -> None:
