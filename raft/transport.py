@@ -60,6 +60,7 @@ class _Frames:
     def __init__(self, stream: trio.abc.ReceiveStream, limit: int) -> None:
         self._stream = stream
         self._limit = limit
+        self._at_once = min(limit, 256 * 1024)  # all frames of one read are decoded in one step of the loop
         self._data = bytearray()
 
     async def read(self, silence: trio.CancelScope | None = None) -> list[Message]:
@@ -68,7 +69,7 @@ class _Frames:
         while True:
             if silence is not None:
                 silence.deadline = trio.current_time() + SILENCE
-            received = await self._stream.receive_some(256 * 1024)
+            received = await self._stream.receive_some(self._at_once)
             if not received:
                 return []
             self._data += received

@@ -243,6 +243,21 @@ async def test_who_was_removed_does_not_hold_up_the_others() -> None:
             await Side(1).transport.dismiss(ours, 2, {"type": "removed"})
 
 
+async def test_nor_by_many_small_frames_behind_its_hello_on_many_streams() -> None:
+    hello = encode({"type": "hello", "cluster": "c", "epoch": 1, "member": 2})
+    crowd = hello + encode({}) * 50_000
+    async with loop_runs(), trio.open_nursery() as nursery:
+        for _ in range(150):
+            ours, theirs = _pair()
+            await theirs.send_all(crowd)
+            nursery.start_soon(_dismiss_after, trio.current_time() + 0.2, ours)
+
+
+async def _dismiss_after(time: float, stream: trio.abc.Stream) -> None:
+    await trio.sleep_until(time)
+    await Side(1).transport.dismiss(stream, 2, {"type": "removed"})
+
+
 @pytest.mark.parametrize(
     "value",
     [b"\xa1\xff", b"\x91" * 4000 + b"\x00", bytes.fromhex("c70cff 3b9ac9ff 0000003afff4417f")],
