@@ -16,6 +16,8 @@ _FALSE = frozenset({"false", "0", "no", "off"})
 _DIGITS = re.compile(r"(\d{1,30})(.*)", re.DOTALL)
 _INTEGER = re.compile(r"[+-]?\d{1,30}")
 _INT64 = 1 << 63
+_MOST_CPU_PARTS = 1024
+"""Of a list of processors. A backup may bring one, and the loop reads it at each start of any container."""
 _PREFIXES = "kMGTPE"
 _BYTES = (
     {"": 1, "B": 1, " bytes": 1}
@@ -135,6 +137,8 @@ def memory(value: str) -> None:
 
 def cpus(value: str) -> None:
     """A number of CPUs, or a list of them: `2`, `0-3`, `0,2`, `1-1`."""
+    if value.count(",") >= _MOST_CPU_PARTS:
+        raise ValueError(f"A CPU limit lists at most {_MOST_CPU_PARTS} processors or ranges: use ranges, such as 0-3")
     if value and not all(map(_is_cpus, value.split(","))):
         raise ValueError(f"Invalid CPU limit syntax: {value}")
 

@@ -101,3 +101,10 @@ def test_the_daemon_answers_while_it_describes_a_container_of_many_keys(server: 
     assert max(waits) < (time.monotonic() - began) / 3
     server.delete(f"{URL}/wordy")
     server.delete(f"/1.0/images/{fingerprint}")
+
+
+@pytest.mark.parametrize("parts", [2_000_000, 200_000])
+def test_a_backup_brings_no_endless_list_of_processors(server: Daemon, parts: int) -> None:
+    """The longer one held the daemon for seconds. The shorter one was kept, and read at each start of any container."""
+    with pytest.raises(ApiError, match="A CPU limit lists at most 1024 processors or ranges"):
+        server.ask("POST", URL, empty_backup("greedy", {"limits.cpu": ",".join("1" * parts)}, []), HEADERS)
