@@ -57,12 +57,12 @@ def nothing_to_see(device: Device, pools: Path | None) -> None:
     """The look of a type that needs nothing of its host to be valid."""
 
 
-def always(device: Device) -> bool:
+def always(device: Device, pools: Path) -> bool:
     """Whether a device of a type that never comes and goes is there."""
     return True
 
 
-def nothing(device: Device) -> list[Path]:
+def nothing(device: Device, pools: Path) -> list[Path]:
     """A type that depends on nothing of the host which comes and goes."""
     return []
 
@@ -80,7 +80,8 @@ class DeviceType:
     what can change in place to what the entry says, once its parts are in the container (`fresh`: nothing was set on
     them yet). `is_there`: whether an optional device is on the host now. `watched`: paths on the host (not directories)
     whose coming and going decides whether it is, or which parts it has.
-    `look` is told where the pools are, and goes into none: a container can keep who does waiting for ever.
+    `look`, `is_there` and `watched` are told where the pools are, and go into none: a container can keep who does
+    waiting for ever.
     `many`: it stands for whatever matches on the host, so its parts change while its entry does not."""
 
     name: str
@@ -89,8 +90,8 @@ class DeviceType:
     start: Callable[[Plug], list[Part]]
     set: Callable[[Plug, list[Part], bool], Awaitable[None]] = nothing_to_set
     look: Callable[[Device, Path | None], None] = nothing_to_see
-    is_there: Callable[[Device], bool] = always
-    watched: Callable[[Device], list[Path]] = nothing
+    is_there: Callable[[Device, Path], bool] = always
+    watched: Callable[[Device, Path], list[Path]] = nothing
     many: bool = False
 
     @cached_property

@@ -68,7 +68,7 @@ def _start(plug: Plug) -> list[Part]:
     if is_root(disk):
         return []
     source = plug.path or Path(disk["source"])
-    if not source.exists():
+    if not sources.exists(source, plug.pools):
         if is_true(disk.get("optional")):
             return []
         raise DriverError(f"Missing source '{disk['source']}' for disk '{plug.name}'")

@@ -52,6 +52,24 @@ def _identity(path: Path) -> tuple[int, int]:
     return found.st_dev, found.st_ino
 
 
+def exists(source: Path, pools: Path | None) -> bool:
+    """Whether something is there. OSError for a link in a pool: it could lead to files that never answer."""
+    way = in_pool(source, pools)
+    if way is None:
+        return source.exists()
+    try:
+        with pinned(*way):
+            return True
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+
+
+def volume_of(source: Path, pools: Path | None) -> Path:
+    """The volume in which a path lies, which no container can exchange. The path itself when it leads into no pool."""
+    way = in_pool(source, pools)
+    return way[0].joinpath(*way[1][:2]) if way else source
+
+
 @contextmanager
 def pinned(pool: Path, names: list[str]) -> Iterator[int]:
     """A descriptor of what the names lead to. OSError for a link among them: it could name anything of the host."""

@@ -6,6 +6,7 @@ import os
 import re
 import stat
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -33,14 +34,18 @@ def _check(device: Device) -> None:
         raise ValueError(f"Both major and minor must be supplied for device: {path}")
 
 
-def is_there(device: Device) -> bool:
-    """Whether the node is on the host, or may be made without it; one that is required always counts as there."""
-    return not is_false(device.get("required")) or bool(device.get("major")) or _source(device).exists()
+def is_there(device: Device, pools: Path) -> bool:
+    """Whether the node is on the host; one that is not watched always counts as there."""
+    return all(source.exists() for source in _watched(device, pools))
 
 
-def _watched(device: Device) -> list[Path]:
-    """An optional node that gets its numbers from the host."""
-    return [_source(device)] if is_false(device.get("required")) and not device.get("major") else []
+def _watched(device: Device, pools: Path) -> list[Path]:
+    """An optional node that gets its numbers from the host. `start` refuses one in a pool, which a profile can bring,
+    and says what is wrong with a way that cannot be gone."""
+    if is_false(device.get("required")) and not device.get("major"):
+        with suppress(OSError):
+            return [] if sources.in_pool(_source(device), pools) else [_source(device)]
+    return []
 
 
 def _look(device: Device, pools: Path | None) -> None:

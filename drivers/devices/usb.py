@@ -43,7 +43,7 @@ def _matching(device: Device) -> Iterator[Path]:
             yield _NODES / f"{int(bus):03d}" / f"{int(number):03d}"
 
 
-def _watched(device: Device) -> list[Path]:
+def _watched(device: Device, pools: Path) -> list[Path]:
     """Buses, and what is on each of them."""
     return [_NODES / "bus", *(bus / "device" for bus in _NODES.glob("*"))]
 

@@ -10,6 +10,7 @@ from tests.escape.conftest import Guest, Outside
 from tests.escape.test_commands import deaf_files, keeps_answering, mounts
 from tests.harness.daemons import ApiError
 from tests.harness.echo import serve, talk
+from tests.harness.groups import groups_of
 
 pytestmark = pytest.mark.slow
 
@@ -106,3 +107,43 @@ def test_no_node_is_waited_for_in_a_pool(guest: Guest, fuse: None) -> None:
     assert guest.run("rm /given") == (0, "")
     with pytest.raises(ApiError, match="lies in a storage pool"):
         guest.plug(node=node)
+
+
+def test_another_container_does_not_wait_behind_a_link_for_its_start(
+    guest: Guest, fingerprint: str, fuse: None
+) -> None:
+    """It waited for ever, to learn whether the source is there."""
+    guest.power("start")
+    disk = {"type": "disk", "source": str(guest.rootfs / "given"), "path": "/disk"}
+    other = {"name": "other", "source": {"type": "image", "fingerprint": fingerprint}, "devices": {"given": disk}}
+    guest.server.post("/1.0/containers", other)
+    try:
+        with deaf_link(guest), pytest.raises(ApiError, match="given is a link in a storage pool"):
+            guest.server.ask("PUT", "/1.0/containers/other/state", {"action": "start"}, timeout=10)
+    finally:
+        guest.server.lxc("delete", "--force", "other", check=False)
+
+
+@pytest.mark.parametrize("swap", ["", "ln -s /proc /given"])
+def test_rates_are_those_of_the_volume_whatever_becomes_of_the_source(guest: Guest, swap: str) -> None:
+    """A link had every change refused, the removal of the disk too. Without a source new rates were not set."""
+    guest.power("start")
+    assert guest.run("mkdir /given") == (0, "")
+    disk = {"type": "disk", "source": str(guest.rootfs / "given"), "path": "/disk"}
+    guest.plug(given=disk | {"limits.read": "9999999"})
+    assert guest.run(f"mv /given /kept; {swap}") == (0, "")
+    guest.plug(given=disk | {"limits.read": "7777777"})
+    groups = groups_of(guest.server, guest.name)
+    assert "7777777" in (groups.read("blkio", "blkio.throttle.read_bps_device") or groups.read("io", "io.max") or "")
+
+
+def test_no_node_of_a_profile_is_waited_for_in_a_pool(guest: Guest, fuse: None) -> None:
+    """A profile keeps a change that one of its containers refuses. The whole daemon waited then."""
+    guest.server.post("/1.0/profiles", {"name": "nodes"})
+    guest.server.patch(guest.url, {"profiles": ["default", "nodes"]})
+    node = {"type": "unix-char", "source": str(guest.rootfs / "given" / "node"), "path": "/dev/n", "required": "false"}
+    guest.power("start")
+    with pytest.raises(ApiError, match="lies in a storage pool"):
+        guest.server.patch("/1.0/profiles/nodes", {"devices": {"node": node}})
+    with deaf_link(guest):
+        keeps_answering(guest)

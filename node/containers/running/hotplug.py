@@ -29,9 +29,11 @@ _PATIENCE = 5.0
 
 
 class Hotplug:
-    """Watches for the device nodes that running containers want, by id; `apply` brings one of them up to date."""
+    """Watches for the device nodes that running containers want, by id; `apply` brings one of them up to date.
+    `pools`: where those are mounted."""
 
-    def __init__(self, live: Mapping[str, Live], apply: Callable[[str], Awaitable[None]]) -> None:
+    def __init__(self, live: Mapping[str, Live], apply: Callable[[str], Awaitable[None]], pools: Path) -> None:
+        self._pools = pools
         self._live = live
         self._apply = apply
         self._changed = trio.Event()
@@ -46,7 +48,7 @@ class Hotplug:
         while True:
             self._changed = trio.Event()
             with Watch() as watch:
-                wanted = {id: _watched(live.wanted) for id, live in self._live.items()}
+                wanted = {id: _watched(live.wanted, self._pools) for id, live in self._live.items()}
                 watch.add(path for paths in wanted.values() for path in paths)
                 for id in [id for id, paths in wanted.items() if paths]:
                     await self._bring(id)
@@ -68,8 +70,8 @@ async def _first(wait: Callable[[], Awaitable[None]], scope: trio.CancelScope) -
     scope.cancel()
 
 
-def _watched(devices: Devices) -> list[Path]:
-    return [path for entry in devices.values() for path in DEVICE_TYPES[entry["type"]].watched(entry)]
+def _watched(devices: Devices, pools: Path) -> list[Path]:
+    return [path for entry in devices.values() for path in DEVICE_TYPES[entry["type"]].watched(entry, pools)]
 
 
 class Lxcfs:

@@ -276,10 +276,10 @@ class Plugging:
     def _plugs(self, found: Expanded, is_mapped: bool) -> Iterator[Plug]:
         """The devices that are to be there, by type, disks by path, then by name. Of nodes with one path the first:
         with another one mounted over it, neither could go alone."""
-        paths, nodes = self._paths(found), set[str]()
+        paths, pools, nodes = self._paths(found), self._directory / POOLS, set[str]()
         idmap = found.idmap if is_mapped else ()
         for name, entry in sorted(found.devices.items(), key=_order):
-            if entry["type"] == "none" or is_root(entry) or not DEVICE_TYPES[entry["type"]].is_there(entry):
+            if entry["type"] == "none" or is_root(entry) or not DEVICE_TYPES[entry["type"]].is_there(entry, pools):
                 continue
             if entry["type"] in ("unix-char", "unix-block"):
                 if (node := entry.get("path") or entry["source"]) in nodes:
@@ -287,7 +287,7 @@ class Plugging:
                 nodes.add(node)
             volume, shifted = self._volume(name, entry, is_mapped)
             kept, nvidia = of_device(found.status.volatile, name), is_true(found.config.get("nvidia.runtime"))
-            yield Plug(name, entry, kept, paths.devices, idmap, volume, shifted, nvidia, self._directory / POOLS)
+            yield Plug(name, entry, kept, paths.devices, idmap, volume, shifted, nvidia, pools)
 
     def _volume(self, name: str, entry: Mapping[str, str], is_mapped: bool) -> tuple[Path | None, bool]:
         """Where the volume of a disk is, and whether the kernel maps its owners; no place for other devices."""

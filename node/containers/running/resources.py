@@ -8,6 +8,7 @@ from pathlib import Path
 
 import structlog
 
+from lxdnode.drivers.devices import sources
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import limits, mountinfo
@@ -22,9 +23,10 @@ Devices = Mapping[str, Mapping[str, str]]
 
 
 class Resources:
-    """The limits of this member's containers. `live`: those that run, by id."""
+    """The limits of this member's containers. `live`: those that run, by id. `pools`: where those are mounted."""
 
-    def __init__(self, storage: Storage, layout: Layout, live: Mapping[str, Live]) -> None:
+    def __init__(self, storage: Storage, layout: Layout, live: Mapping[str, Live], pools: Path) -> None:
+        self._pools = pools
         self._storage = storage
         self._layout = layout
         self._live = live
@@ -68,11 +70,12 @@ class Resources:
             rates = parse_rates(*(entry.get(f"limits.{way}", "") for way in ("read", "write", "max")))
             if rates == Rates():
                 continue
-            source = Path(entry.get("source", ""))
             if is_root(entry):
                 source = rootfs
             elif entry.get("pool"):
                 _volume, source = self._storage.volumes.of_disk(entry)
+            else:
+                source = sources.volume_of(Path(entry["source"]), self._pools)
             if source.exists():
                 found.setdefault(mountinfo.disk_of(source), []).append(rates)
         return found

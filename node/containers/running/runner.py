@@ -76,8 +76,8 @@ class Runner(LiveContainers):
         self.reports = Reports(node, self.state)
         self._takeover = Takeover(node, self, self.reports, self.layout)
         self.found = trio.Event()
-        self._resources = Resources(storage, self.layout, self._live)
-        self._hotplug = Hotplug(self._live, self.apply)
+        self._resources = Resources(storage, self.layout, self._live, node.directory / POOLS)
+        self._hotplug = Hotplug(self._live, self.apply, node.directory / POOLS)
         self._lxcfs = Lxcfs(node.directory, self._live)
         self._nursery: trio.Nursery
         self._early: list[Callable[[], Awaitable[None]]] = []
