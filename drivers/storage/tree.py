@@ -3,6 +3,8 @@
 Owns the options of cp, rsync and find; refuses to know pools. A tree may be that of a container that runs, and that
 changes it meanwhile: the tools work in a jail."""
 
+import os
+import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -24,6 +26,8 @@ _SLEEP = ("clock_nanosleep",)
 cannot sleep it looks at once. `--bwlimit` waits by another call."""
 _LONG = "?" * 3000 + "*"
 """Matches the paths that come near the 4096 bytes which rsync can handle. A container can make longer ones."""
+_BRIEF, _DEEPEST = 0.1, 16
+"""Seconds and levels of directories, within which a tree is removed without a tool."""
 _PAUSE = 0.2
 """Seconds for which a container stands still at first, in the hope that this is all."""
 
@@ -136,9 +140,37 @@ async def remove(path: Path) -> None:
     if is_directory(path):
         await trio.to_thread.run_sync(refuse_mounts, path)
         await trio.to_thread.run_sync(subvolumes.delete_below, path)
-        words = ("find", "/tree", "-ignore_readdir_race", "-xdev", "-mindepth", "1", "-delete")
-        await jail.run(*words, writes={"/tree": path})
+        if not await trio.to_thread.run_sync(_empty_if_small, path, abandon_on_cancel=True):
+            words = ("find", "/tree", "-ignore_readdir_race", "-xdev", "-mindepth", "1", "-delete")
+            await jail.run(*words, writes={"/tree": path})
     _remove_emptied(path)
+
+
+def _empty_if_small(path: Path) -> bool:
+    """Removes what is in a directory until the time is over or something fails; whether that was all. A jail takes
+    longer to start than a small tree to go. Large ones are left to find, which does not wait for Python's lock."""
+    try:
+        _empty(path, None, time.monotonic() + _BRIEF, _DEEPEST)
+    except OSError:  # find says what is wrong.
+        return False
+    return True
+
+
+def _empty(name: str | Path, parent: int | None, deadline: float, levels: int) -> None:
+    """Goes by descriptors and single names, and follows no link. OSError, also when the time or the levels are over."""
+    directory = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+    try:
+        with os.scandir(directory) as entries:
+            for entry in entries:
+                if not levels or time.monotonic() > deadline:
+                    raise TimeoutError
+                if entry.is_dir(follow_symlinks=False):
+                    _empty(entry.name, directory, deadline, levels - 1)
+                    os.rmdir(entry.name, dir_fd=directory)
+                else:
+                    os.unlink(entry.name, dir_fd=directory)
+    finally:
+        os.close(directory)
 
 
 def refuse_mounts(path: Path) -> None:

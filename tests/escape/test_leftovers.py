@@ -1,5 +1,6 @@
 """What the host has mounted for a container lies in a directory that goes with it. Root inside disturbs its end."""
 
+import os
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
@@ -74,6 +75,29 @@ async def test_what_is_mounted_in_a_volume_keeps_its_files(
         run("umount", str(place))
     assert outside.is_untouched()
     assert "is mounted" in str(refusal.value)
+
+
+@pytest.mark.parametrize("depth", [1, 40])
+async def test_a_tree_goes_without_what_its_links_name(
+    tmp_path: Path, outside: Outside, depth: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One of them comes in the place of a directory, just before that is opened."""
+    bottom, real_open = tmp_path.joinpath("volume", *["d"] * depth), os.open
+    (bottom.parent / "swapped").mkdir(parents=True)
+    bottom.mkdir()
+    (bottom / "link").symlink_to(outside.path)
+
+    def swap_and_open(name: str, *arguments: int, dir_fd: int | None = None) -> int:
+        if name == "swapped":
+            os.rmdir(name, dir_fd=dir_fd)
+            os.symlink(outside.path, name, dir_fd=dir_fd)
+        return real_open(name, *arguments, dir_fd=dir_fd)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "open", swap_and_open)
+        await tree.remove(tmp_path / "volume")
+    assert outside.is_untouched()
+    assert not (tmp_path / "volume").exists()
 
 
 def test_what_is_mounted_in_a_volume_keeps_its_owners(guest: Guest, outside: Outside) -> None:

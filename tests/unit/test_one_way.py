@@ -63,6 +63,7 @@ ELSEWHERE = {
     "drivers/storage/disks.py: device.open": "the size of a device that whoever makes the pool has named",
     "drivers/storage/lvm/place.py: run": "the loop device of a pool's own file",
     "drivers/storage/mounting.py: run": "mount and umount of a pool, and the top of a volume",
+    "drivers/storage/tree.py: os.open": "a directory that goes, by one name below a descriptor, and never a link",
     "drivers/storage/zfs/backups.py: command.run": "datasets, which the kernel reads",
     "drivers/storage/zfs/backups.py: command.running": "a stream whose maker is trusted, which the kernel reads",
     "drivers/storage/zfs/datasets.py: run": "datasets",
