@@ -11,7 +11,7 @@ import trio
 
 from lxdnode.drivers.host.syncing import sync_folder
 from lxdnode.node.cluster.first import FIRST, first_transaction, new_cluster
-from lxdnode.node.durable import exchange
+from lxdnode.node.durable import exchange, left_work
 from lxdnode.node.members.members import OWN_PROGRAM
 from lxdnode.node.wire.keypair import KeyPair
 from lxdnode.raft import recovery
@@ -91,11 +91,13 @@ class Sessions:
 
     def _clear(self, own: Identity) -> None:
         """Forgets the store that is not the current one, unless a recovery was cut short: that of the epoch before is
-        kept."""
+        kept, if need be where it is."""
         with suppress(FileNotFoundError, Damaged):
             other = recovery.read(self._other).identity
             if other.cluster == own.cluster and other.epoch < own.epoch:
-                self.keep(f"{KEPT}{own.epoch}")
+                with left_work(path=str(self._other)):
+                    self.keep(f"{KEPT}{own.epoch}")
+                return
         self.forget()
 
     async def relearn(self, identity: Identity, others: Iterable[int], *, term: int, index: int, dial: Dial) -> Session:

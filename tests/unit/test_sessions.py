@@ -36,3 +36,19 @@ async def test_the_store_before_a_recovery_outlives_a_crash(tmp_path: Path, is_r
         nursery.cancel_scope.cancel()
     assert (tmp_path / f"{KEPT}2").exists() is is_recovery
     assert not (tmp_path / "raft.new").exists()
+
+
+async def test_a_store_before_that_cannot_be_put_aside_does_not_end_the_next_daemon(tmp_path: Path) -> None:
+    own = keypair.make()
+    (tmp_path / f"{KEPT}2").touch()  # In the place of its directory.
+    async with trio.open_nursery() as nursery:
+        sessions = Sessions(tmp_path, nursery, _dial)
+        await sessions.open(own, first=True)
+        contents = recovery.read(tmp_path / "raft")
+        change = transaction(contents.state, 1, writes=(Put("things", "", "renewed", b"yes"),))
+        await sessions.adopt(await sessions.begin(lambda target: recovery.renew(target, contents, 2, change)))
+        nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        log = await Sessions(tmp_path, nursery, _dial).open(own, first=False)
+        nursery.cancel_scope.cancel()
+    assert (log.identity.epoch, recovery.read(tmp_path / "raft.new").identity.epoch) == (2, 1)
