@@ -18,7 +18,7 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import source
 from lxdnode.node.containers.backups.files import remove as remove_backups
-from lxdnode.node.containers.intents import VOLUMES, VolumeWork, check_owners
+from lxdnode.node.containers.intents import VOLUMES, VolumeWork, check_name_unused, check_owners
 from lxdnode.node.containers.records import BACKUPS, CONTAINERS, KIND, SNAPSHOTS, Container, Expanded, Snapshot, expand
 from lxdnode.node.containers.running.runner import Runner
 from lxdnode.node.containers.snapshots.pauses import pause
@@ -63,6 +63,9 @@ class Data:
         snapshots = tuple(snapshot.name for snapshot in came)
         for snapshot in snapshots:
             await self._storage.snapshots.check_free(container.pool, found.name, snapshot)
+        # Work that was left removes nothing of a name that a document has.
+        at_work = [id for id, what in self._node.locks.held.items() if what in ("rename", "move")]
+        check_name_unused(self._node.notes, found.id, container.pool, found.name, among=at_work)
         self._node.notes.put(VOLUMES, found.id, VolumeWork("create", container.pool, found.name, snapshots=snapshots))
         if (paths := self._runner.paths(found.name)).logs.exists():
             await trio.to_thread.run_sync(paths.forget_logs)
@@ -187,6 +190,13 @@ class Data:
         """The names of a container's snapshots, whatever their phase, oldest first."""
         found = (snapshot for _, snapshot in self._node.store.view().all(SNAPSHOTS, id))
         return [snapshot.name for snapshot in sorted(found, key=lambda snapshot: snapshot.created_at)]
+
+    async def begin_rename(self, id: str, container: Container, new: str, undo: Undo) -> None:
+        """As `rename`, for a name that no document holds for it yet; `undo` takes it back."""
+        check_name_unused(self._node.notes, id, container.pool, new)
+        undo.add("remove the intent", self.forget_intent, id)
+        undo.add(f"name the volume {container.name} again", self.rename, id, container.pool, new, container.name)
+        await self.rename(id, container.pool, container.name, new)
 
     async def rename(self, id: str, pool: str, old: str, new: str) -> None:
         """Renames volumes and logs; nothing when they bear the new name already. `forget_intent` follows."""

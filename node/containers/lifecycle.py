@@ -145,11 +145,7 @@ class Lifecycle:
             found = self._get(id)
             container = found.container
             rules.rename(Draft(self._node.log.state), id, new)  # For its refusals, before the volume is touched.
-            undo.add("remove the intent", self.data.forget_intent, id)
-            undo.add(
-                f"name the volume {container.name} again", self.data.rename, id, container.pool, new, container.name
-            )
-            await self.data.rename(id, container.pool, container.name, new)
+            await self.data.begin_rename(id, container, new, undo)
             request = f"rename container {container.name}"
             renamed = replace(found, container=msgspec.structs.replace(container, name=new))
             async with self.runner.maas.changing(found, renamed):

@@ -1,0 +1,111 @@
+"""A name that data on their way have on a host, and no document yet, is asked for by another container."""
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import three_running
+from tests.harness.daemons import Cluster, Daemon, within
+
+pytestmark = pytest.mark.slow
+
+_LONG = """
+import os, pathlib, trio
+from lxdnode.drivers.storage.btrfs import streams
+from lxdnode.node import cli
+from lxdnode.node.containers.data import Data
+from lxdnode.node.storage.snapshots import Snapshots
+from lxdnode.node.storage.storage import Storage
+def lasting(step, work):
+    async def held(*arguments):
+        flag = pathlib.Path(os.environ["LXD_DIR"] + "." + step)
+        if flag.exists() and not flag.read_text():
+            flag.write_text("held")
+            while flag.exists():
+                await trio.sleep(0.05)
+        return await work(*arguments)
+    return held
+streams.receive = lasting("receive", streams.receive)
+Storage.rename_container = lasting("rename", Storage.rename_container)
+Data._fill = lasting("fill", Data._fill)
+Snapshots.rename = lasting("snapshot", Snapshots.rename)
+cli.main()
+"""
+ROOT = {"root": {"type": "disk", "path": "/", "pool": "fast"}}
+Held = Callable[[str, str, object], Callable[[], object]]
+
+
+@pytest.fixture
+def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
+    """With the pool `fast` on btrfs, and `stays` on m2. A step lasts while there is a file DIRECTORY.STEP."""
+    for cluster in three_running(_LONG, directory / tmp_path.name[-8:], "n"):
+        for member in cluster.members:
+            body = {"name": "fast", "driver": "btrfs", "config": {"size": "256MiB"}}
+            cluster[1].post(f"/1.0/storage-pools?target={member.name}", body)
+        cluster[1].post("/1.0/storage-pools", {"name": "fast", "driver": "btrfs"})
+        make(cluster[2], "stays")
+        yield cluster
+
+
+@pytest.fixture
+def held(three: Cluster) -> Iterator[Held]:
+    """Begins a request, which stands still at a step on m2 unless it is refused before; returns what ends it."""
+
+    def begin(step: str, path: str, body: object) -> Callable[[], object]:
+        (flag := Path(f"{three[2].directory}.{step}")).touch()
+        asked = pool.submit(three[2].post, path, body)
+        within(20, f"it has come to {step}", lambda: flag.read_text() or asked.done())
+
+        def end() -> object:
+            flag.unlink(missing_ok=True)
+            return asked.exception()
+
+        ends.callback(end)
+        return end
+
+    with ThreadPoolExecutor() as pool, ExitStack() as ends:
+        yield begin
+
+
+def empty(name: str) -> object:
+    return {"name": name, "source": {"type": "none"}, "devices": ROOT}
+
+
+def make(member: Daemon, name: str) -> None:
+    member.post(f"/1.0/containers?target={member.name}", empty(name))
+    (member.mounted / "storage-pools/fast/containers" / name / "rootfs/mark").write_text(name)
+
+
+def marks(member: Daemon) -> list[str]:
+    return sorted(path.read_text() for path in member.mounted.glob("storage-pools/fast/containers/*/rootfs/mark"))
+
+
+def test_a_creation_takes_no_volume_that_is_being_given_its_name(three: Cluster, held: Held) -> None:
+    """It failed, and removed that volume as its own. The tools of ZFS, LVM and Ceph take long enough."""
+    three[2].post("/1.0/containers/stays/snapshots", {"name": "s"})
+    end_rename = held("rename", "/1.0/containers/stays", {"name": "x"})
+    end_creation = held("fill", "/1.0/containers?target=m2", empty("x"))
+    (later := Path(f"{three[2].directory}.snapshot")).touch()
+    try:
+        Path(f"{three[2].directory}.rename").unlink()
+        within(20, "the volume has the new name", later.read_text)
+        end_creation()
+    finally:
+        later.unlink()
+    end_rename()
+    assert marks(three[2]) == ["stays"]
+
+
+def test_nor_does_a_move_under_that_name(three: Cluster, held: Held) -> None:
+    """It failed, and removed the volume. The rename succeeded then."""
+    make(three[1], "comes")
+    three[2].post("/1.0/containers/stays/snapshots", {"name": "s"})
+    end_move = held("receive", "/1.0/containers/comes?target=m2", {"name": "x", "migration": True})
+    end_rename = held("snapshot", "/1.0/containers/stays", {"name": "x"})
+    end_move()
+    within(20, "the move is settled", lambda: not list(three[2].directory.glob("notes/moves/*")))
+    end_rename()
+    assert sorted(marks(three[1]) + marks(three[2])) == ["comes", "stays"]
