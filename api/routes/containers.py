@@ -27,7 +27,7 @@ from lxdnode.api.types.containers import (
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images.architectures import canonical, number
 from lxdnode.drivers.runtime import checkpoint
-from lxdnode.node.containers import configuration, creation, rules, source, states
+from lxdnode.node.containers import configuration, creation, names, rules, source, states
 from lxdnode.node.containers.backups import rules as backup_rules
 from lxdnode.node.containers.backups import tarballs
 from lxdnode.node.containers.containers import Containers
@@ -217,7 +217,7 @@ async def rename_or_move_container(call: Call) -> Response:
         live = call.parts.containers.migrations.is_live(here.id, body.live)
         container_only = body.container_only or body.instance_only
         return await send_container(call, here, body.target, container_only=container_only, live=live)
-    rules.check_free(call.node.store.view(), body.name)
+    names.check_free(call.node.store.view(), body.name, here.id)
     return begin(
         call,
         "Renaming container",
@@ -248,7 +248,7 @@ def _check_movable(view: View, here: Expanded, name: str, live: bool = False) ->
         raise Invalid(move_rules.RUNNING)
     if name != here.name:
         configuration.check_name(name, "Invalid container name")
-        rules.check_free(view, name)
+        names.check_free(view, name, here.id)
 
 
 async def _take(call: Call, name: str) -> Response | None:

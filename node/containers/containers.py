@@ -80,6 +80,7 @@ class Containers(Lifecycle):
             self.backups.finish,
             partial(self.moves.finish, nursery),
             self._finish_data,
+            self.renames.finish,
         ):
             with left_work():  # Its notes may be unreadable.
                 await finish()

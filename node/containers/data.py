@@ -16,10 +16,10 @@ from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.storage import archive, tree
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.undo import Undo
-from lxdnode.node.containers import source
+from lxdnode.node.containers import names, source
 from lxdnode.node.containers.backups.files import remove as remove_backups
-from lxdnode.node.containers.intents import VOLUMES, VolumeWork, check_name_unused, check_owners
-from lxdnode.node.containers.records import BACKUPS, CONTAINERS, KIND, SNAPSHOTS, Container, Expanded, Snapshot, expand
+from lxdnode.node.containers.intents import VOLUMES, VolumeWork, check_owners
+from lxdnode.node.containers.records import BACKUPS, CONTAINERS, SNAPSHOTS, Container, Expanded, Snapshot, expand
 from lxdnode.node.containers.running.runner import Runner
 from lxdnode.node.containers.snapshots.pauses import pause
 from lxdnode.node.containers.source import Origin
@@ -63,9 +63,6 @@ class Data:
         snapshots = tuple(snapshot.name for snapshot in came)
         for snapshot in snapshots:
             await self._storage.snapshots.check_free(container.pool, found.name, snapshot)
-        # Work that was left removes nothing of a name that a document has.
-        at_work = [id for id, what in self._node.locks.held.items() if what in ("rename", "move")]
-        check_name_unused(self._node.notes, found.id, container.pool, found.name, among=at_work)
         self._node.notes.put(VOLUMES, found.id, VolumeWork("create", container.pool, found.name, snapshots=snapshots))
         if (paths := self._runner.paths(found.name)).logs.exists():
             await trio.to_thread.run_sync(paths.forget_logs)
@@ -106,8 +103,8 @@ class Data:
 
     async def _unpack(self, pool: str, name: str, size: str, origin: source.Archive) -> None:
         if origin.backend:
-            names = [snapshot.name for snapshot in origin.snapshots]
-            await self._storage.unpack_container(pool, name, origin.path, origin.backend, names, origin.inner, size)
+            saved = [snapshot.name for snapshot in origin.snapshots]
+            await self._storage.unpack_container(pool, name, origin.path, origin.backend, saved, origin.inner, size)
             return
         unpack = partial(archive.unpack, origin.path)
         await self._storage.fill_container(pool, name, partial(unpack, archive.CONTAINER), size)
@@ -191,13 +188,6 @@ class Data:
         found = (snapshot for _, snapshot in self._node.store.view().all(SNAPSHOTS, id))
         return [snapshot.name for snapshot in sorted(found, key=lambda snapshot: snapshot.created_at)]
 
-    async def begin_rename(self, id: str, container: Container, new: str, undo: Undo) -> None:
-        """As `rename`, for a name that no document holds for it yet; `undo` takes it back."""
-        check_name_unused(self._node.notes, id, container.pool, new)
-        undo.add("remove the intent", self.forget_intent, id)
-        undo.add(f"name the volume {container.name} again", self.rename, id, container.pool, new, container.name)
-        await self.rename(id, container.pool, container.name, new)
-
     async def rename(self, id: str, pool: str, old: str, new: str) -> None:
         """Renames volumes and logs; nothing when they bear the new name already. `forget_intent` follows."""
         self._node.notes.put(VOLUMES, id, VolumeWork("rename", pool, old, new))
@@ -236,14 +226,14 @@ class Data:
     def _check_unclaimed(self, id: str, pool: str, name: str) -> None:
         """NodeError when the volume of a name may be another container's: what failed is tried again much later."""
         view = self._node.store.view()
-        other = view.find(KIND, name)
+        other = names.bearer(view, name)
         bearer = view.get(CONTAINERS, other) if other and other != id else None
         if bearer and bearer.pool == pool and (bearer.member == self._node.member or self._storage.shared.has(pool)):
             raise NodeError(f"The name {name} is that of another container by now: its volume is not renamed")
 
     async def _remove_unless_named(self, id: str, intent: VolumeWork) -> None:
         """Removes what a creation began, unless the name has gone to another container meanwhile."""
-        if self._node.store.view().find(KIND, intent.name) in (None, id):
+        if names.bearer(self._node.store.view(), intent.name) in (None, id):
             made = Container(name=intent.name, member=self._node.member, pool=intent.pool)
             await self.remove(made, intent.snapshots)
 

@@ -3,7 +3,6 @@ finishes or undoes what they say (node/DESIGN.md, "Notes and intents").
 
 Owns their form; who does the work also ends it."""
 
-from collections.abc import Iterable
 from typing import Literal
 
 import msgspec
@@ -77,10 +76,10 @@ def forget_taken(notes: Notes, view: View, member: int) -> None:
             notes.delete(kind, name, durably=True)
 
 
-def check_name_unused(notes: Notes, id: str, pool: str, name: str, among: Iterable[str] | None = None) -> None:
-    """NodeError when work on another container (`among` these, if told) may make or remove the volume of a name. No
-    document holds the new name of a rename or move until its end. The caller puts its own note before it waits."""
-    for other in {*notes.names(VOLUMES), *notes.names(MOVES)} if among is None else among:
+def check_name_unused(notes: Notes, id: str, pool: str, name: str) -> None:
+    """NodeError when work on another container may still remove the volume of a name that the documents
+    have freed. The caller puts its own note before it waits."""
+    for other in {*notes.names(VOLUMES), *notes.names(MOVES)}:
         work, move = notes.get(VOLUMES, other, VolumeWork), notes.get(MOVES, other, Move)
         used = [(work.pool, work.name), (work.pool, work.new)] if work else []
         used += [(move.pool, move.name), (move.target, move.name)] if move else []

@@ -5,11 +5,9 @@ processes to `running/runner.py`, files and the intents of work on them to `data
 
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import msgspec
 import structlog
 import trio
 
@@ -20,6 +18,7 @@ from lxdnode.node.containers.data import Data, root_size
 from lxdnode.node.containers.intents import check_finished
 from lxdnode.node.containers.moves.transfers import Transfers
 from lxdnode.node.containers.records import CONTAINERS, FROZEN, RUNNING, STOPPED, Expanded, expand
+from lxdnode.node.containers.renames import Renames
 from lxdnode.node.containers.running import checks
 from lxdnode.node.containers.running.live import Live
 from lxdnode.node.containers.running.runner import Runner
@@ -52,6 +51,7 @@ class Lifecycle:
         self._images = images
         self.runner = Runner(node, storage, networks, self._ended)
         self.data = Data(node, storage, self.runner)
+        self.renames = Renames(node, self.runner, self.data)
         self.transfers = Transfers()
         self._ending: dict[str, Live] = {}  # What ended by itself, until it runs again or stays down.
 
@@ -74,8 +74,8 @@ class Lifecycle:
             async with self.runner.maas.changing(None, self._get(id)):
                 snapshots = await self.data.make(self._get(id), origin)
                 undo.add("remove the intent", self.data.forget_intent, id)
-                names = [snapshot.name for snapshot in snapshots]
-                undo.add(f"remove the volumes of {wanted.name}", self.data.remove, container, names)
+                came = [snapshot.name for snapshot in snapshots]
+                undo.add(f"remove the volumes of {wanted.name}", self.data.remove, container, came)
                 volatile = origin.sink.volatile if isinstance(origin, Migration) else {}
                 await self._node.store.transact(
                     lambda draft: rules.confirm(draft, id, snapshots, volatile),
@@ -139,20 +139,8 @@ class Lifecycle:
 
     async def rename(self, id: str, new: str, author: str) -> None:
         """Gives a stopped container another name, its volume and logs along."""
-        async with self.exclusive(id, "rename"), Undo() as undo:
-            if self.runner.live(id) is not None:  # The report of its start may still wait.
-                raise NodeError(rules.NO_RENAME)
-            found = self._get(id)
-            container = found.container
-            rules.rename(Draft(self._node.log.state), id, new)  # For its refusals, before the volume is touched.
-            await self.data.begin_rename(id, container, new, undo)
-            request = f"rename container {container.name}"
-            renamed = replace(found, container=msgspec.structs.replace(container, name=new))
-            async with self.runner.maas.changing(found, renamed):
-                await self._node.store.transact(
-                    lambda draft: rules.rename(draft, id, new), author=author, request=request, undo=undo
-                )
-        self.data.forget_intent(id)
+        async with self.exclusive(id, "rename"):
+            await self.renames.rename(self._get(id), new, author)
 
     async def delete(self, id: str, author: str) -> None:
         """Deletes a stopped container and all that belongs to it; one that is still coming comes no further."""

@@ -18,7 +18,7 @@ from lxdnode.drivers.devices.nic import wired
 from lxdnode.drivers.host.idmap import Range
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.storage.keys import known_volume_keys
-from lxdnode.node.containers import configuration, volatile
+from lxdnode.node.containers import configuration, names, volatile
 from lxdnode.node.containers.backups import rules as backup_rules
 from lxdnode.node.containers.records import (
     CONTAINERS,
@@ -35,7 +35,7 @@ from lxdnode.node.containers.records import (
     overlay,
 )
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
-from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
+from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.networks import rules as network_rules
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.keys import CONTAINER_KEYS
@@ -99,6 +99,7 @@ def reserve(draft: Draft, id: str, wanted: Wanted, host: Host, operation: str) -
     configuration.check_name(wanted.name)
     if draft.find(KIND, wanted.name) is not None:
         raise NodeError(f"Container '{wanted.name}' already exists")
+    names.check_free(draft, wanted.name)
     asked = DEFAULT_PROFILES if wanted.profiles is None else wanted.profiles
     profiles = configuration.find_requested(draft, list(asked))
     architecture = wanted.architecture or host_architectures()[0]
@@ -289,22 +290,17 @@ def rename(draft: Draft, id: str, new: str) -> None:
     a new container."""
     configuration.check_name(new, "Invalid container name")
     container = _get(draft, id)
-    check_free(draft, new)
+    names.check_free(draft, new, id)
     if is_running(draft, id):
         raise NodeError(NO_RENAME)
     draft.unname(KIND, container.name)
+    names.release(draft, id)
     draft.name(KIND, new, id)
     draft.put(CONTAINERS, id, msgspec.structs.replace(container, name=new))
     snapshot_rules.follow(draft, id, container.name, new)
     if "volatile.apply_template" not in (draft.get(STATUS, id) or Status()).volatile:
         _note(draft, id, {"volatile.apply_template": "rename"})
     draft.event("container-renamed", url(container.name), new_name=new)
-
-
-def check_free(view: View, name: str) -> None:
-    """AlreadyExists when a container bears the name."""
-    if view.find(KIND, name) is not None:
-        raise AlreadyExists(f"Name '{name}' already in use")
 
 
 def condemn(draft: Draft, id: str) -> None:
@@ -326,6 +322,7 @@ def forget(draft: Draft, id: str) -> None:
     volatile.release(draft, id, status.volatile, container.member)
     _refer(draft, id, _targets(draft, container), set())
     draft.unname(KIND, container.name)
+    names.release(draft, id)
     draft.delete(CONTAINERS, id)
     draft.delete(STATUS, id)
     if container.phase == "deleting":

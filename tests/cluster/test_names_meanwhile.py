@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import three_running
-from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
 
@@ -109,3 +109,19 @@ def test_nor_does_a_move_under_that_name(three: Cluster, held: Held) -> None:
     within(20, "the move is settled", lambda: not list(three[2].directory.glob("notes/moves/*")))
     end_rename()
     assert sorted(marks(three[1]) + marks(three[2])) == ["comes", "stays"]
+
+
+def test_no_other_member_gets_the_name_until_the_rename_has_ended(three: Cluster, held: Held) -> None:
+    """On Ceph it sees the same volumes. The name is free again after a refusal, and after the death of the daemon."""
+    end = held("rename", "/1.0/containers/stays", {"name": "x"})
+    with pytest.raises(ApiError, match="another container is being renamed"):
+        make(three[1], "x")
+    three[2].kill()
+    end()
+    three[2].start().wait_ready()
+    make(three[1], "x")
+    (three[2].mounted / "storage-pools/fast/containers/y").mkdir()
+    with pytest.raises(ApiError, match="exists"):
+        three[2].post("/1.0/containers/stays", {"name": "y"})
+    make(three[1], "y")
+    assert marks(three[2]) == ["stays"]

@@ -8,11 +8,12 @@ from typing import TypeVar
 
 import trio
 
+from lxdnode.node.containers import names
 from lxdnode.node.containers.backups.files import remove as remove_backups
 from lxdnode.node.containers.intents import MOVES, Move
 from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.moves import rules as move_rules
-from lxdnode.node.containers.records import CONTAINERS, KIND, Container
+from lxdnode.node.containers.records import CONTAINERS, Container
 from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NotFound, Unavailable
 from lxdnode.node.node import Node
@@ -119,7 +120,7 @@ class Endings:
     def _is_of_another(self, id: str, name: str) -> bool:
         """Whether another container of this member bears a name."""
         view = self._node.store.view()
-        other = view.find(KIND, name)
+        other = names.bearer(view, name)
         bearer = view.get(CONTAINERS, other) if other else None
         return other != id and bearer is not None and bearer.member == self._node.member
 

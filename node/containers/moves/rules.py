@@ -6,7 +6,7 @@ the same document, so that they can never both be right. Refuses to copy data.""
 import msgspec
 
 from lxdnode.drivers.storage.keys import known_volume_keys
-from lxdnode.node.containers import configuration, rules, volatile
+from lxdnode.node.containers import configuration, names, rules, volatile
 from lxdnode.node.containers.backups import rules as backup_rules
 from lxdnode.node.containers.records import CONTAINERS, KIND, STATUS, STOPPED, Container, Status, expand
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
@@ -36,7 +36,7 @@ def begin(draft: Draft, id: str, name: str, operation: str, *, live: bool = Fals
         raise NodeError(_RENAMED.format(container.name, name))
     if name != container.name:
         configuration.check_name(name, "Invalid container name")
-        rules.check_free(draft, name)
+        names.promise(draft, id, name)
     draft.put(CONTAINERS, id, msgspec.structs.replace(container, phase="moving", operation=operation))
 
 
@@ -47,6 +47,7 @@ def take_back(draft: Draft, id: str, member: int) -> bool:
         return False
     if container.phase == "moving":
         container = msgspec.structs.replace(container, phase="created", operation="")
+        names.release(draft, id)
     # Also when it does not move: a `begin` whose outcome is unknown may still come, and nobody would end that move.
     draft.put(CONTAINERS, id, container)
     return True
@@ -65,6 +66,7 @@ def complete(draft: Draft, id: str, name: str, operation: str, host: rules.Host,
     before, after = (one.get("volatile.idmap.next", "[]") for one in (found.status.volatile, kept))
     if live and before != after:
         raise NodeError(_OTHER_IDS.format(container.name, before, after))
+    names.release(draft, id)
     if name != container.name:
         draft.unname(KIND, container.name)
         draft.name(KIND, name, id, f"Name '{name}' already in use")

@@ -1,0 +1,78 @@
+"""Renames of this member's containers.
+
+Owns the order of promise, volume and document, and that no promise stays; refuses to exclude other work on the
+container (`lifecycle.py` does)."""
+
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import msgspec
+
+from lxdnode.drivers.undo import Undo
+from lxdnode.node.containers import names, rules
+from lxdnode.node.containers.data import Data
+from lxdnode.node.containers.intents import VOLUMES, check_name_unused
+from lxdnode.node.containers.records import CONTAINERS, Expanded
+from lxdnode.node.containers.running.runner import Runner
+from lxdnode.node.durable import left_work
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.node import Node
+from lxdnode.node.store.documents import Draft
+
+
+class Renames:
+    """Methods raise NodeError with LXD's words, or DriverError with the host's."""
+
+    def __init__(self, node: Node, runner: Runner, data: Data) -> None:
+        self._node = node
+        self._runner = runner
+        self._data = data
+        self._begun: set[str] = set()
+        """The ids of the containers that are being renamed."""
+
+    async def rename(self, found: Expanded, new: str, author: str) -> None:
+        """Gives a stopped container another name, its volume and logs along."""
+        if self._runner.live(found.id) is not None:  # The report of its start may still wait.
+            raise NodeError(rules.NO_RENAME)
+        rules.rename(Draft(self._node.log.state), found.id, new)  # For its refusals, before the volume is touched.
+        self._begun.add(found.id)
+        try:
+            await self._rename(found, new, author)
+        except Exception:  # Not when the daemon ends: the volume may have the new name until its successor comes.
+            self._begun.discard(found.id)
+            with suppress(Unavailable):
+                await self._node.arrears.do(self._release, found.id)
+            raise
+        finally:
+            self._begun.discard(found.id)
+
+    async def _rename(self, found: Expanded, new: str, author: str) -> None:
+        id, old, pool = found.id, found.name, found.container.pool
+        write = partial(self._node.store.transact, author=author, request=f"rename container {old}")
+        await write(partial(names.promise, id=id, name=new), waits=True)
+        check_name_unused(self._node.notes, id, pool, new)
+        async with Undo() as undo:
+            undo.add("remove the intent", self._data.forget_intent, id)
+            undo.add(f"name the volume {old} again", self._data.rename, id, pool, new, old)
+            await self._data.rename(id, pool, old, new)
+            renamed = replace(found, container=msgspec.structs.replace(found.container, name=new))
+            async with self._runner.maas.changing(found, renamed):
+                await write(partial(rules.rename, id=id, new=new), undo=undo)
+        self._data.forget_intent(id)
+
+    async def finish(self) -> None:
+        """Frees the names of renames that a daemon of before has begun, once their volumes are as they were."""
+        for id in names.waiting(self._node.store.view()) - {*self._node.notes.names(VOLUMES)}:
+            with left_work(container=id):
+                await self._node.arrears.do(self._release, id)
+
+    async def _release(self, id: str) -> None:
+        """Leaves the name of a move, and that of a later rename."""
+
+        def release(draft: Draft) -> None:
+            found = draft.get(CONTAINERS, id)
+            if found and found.member == self._node.member and found.phase != "moving" and id not in self._begun:
+                names.release(draft, id)
+
+        await self._node.store.transact(release, author=f"member:{self._node.member}", request="free a name")
