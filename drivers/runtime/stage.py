@@ -9,7 +9,7 @@ programs as they are on the disk until then."""
 
 import os
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -34,7 +34,13 @@ async def staged(configuration: Configuration) -> AsyncIterator[Configuration]:
         yield await trio.to_thread.run_sync(_build, configuration)
     finally:
         with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(idmap.unmount, configuration.stage)
+            await trio.to_thread.run_sync(clear, configuration.stage)
+
+
+def clear(stage: Path) -> None:
+    """Takes a stage away. Its directory stays if a recursive disk has copied the stage while that was empty. Blocks."""
+    with suppress(OSError):
+        idmap.unmount(stage)
 
 
 def _build(configuration: Configuration) -> Configuration:
@@ -50,8 +56,10 @@ def _build(configuration: Configuration) -> Configuration:
 
 
 def _is_due(configuration: Configuration, mount: Mount) -> bool:
-    """Whether liblxc could not mount it from where it is. What liblxc makes read-only is not locked (mounts.py)."""
-    return mount.locked or _MAPPED in mount.options or mount.source.is_relative_to(configuration.stopped.parent)
+    """Whether liblxc could not mount it from where it is. What liblxc makes read-only is not locked (mounts.py), and
+    its recursive mounts do not leave out the stages below."""
+    is_kept = mount.source.is_relative_to(configuration.stopped.parent)
+    return is_kept or mount.locked or _MAPPED in mount.options or "rbind" in mount.options
 
 
 def _open(configuration: Configuration, points: dict[str, bool]) -> None:
@@ -67,7 +75,7 @@ def _open(configuration: Configuration, points: dict[str, bool]) -> None:
         os.chown(top, *idmap.unused_ids(configuration.idmap))
         detached.make_read_only(tree)
         detached.place(tree, configuration.stage)
-        detached.propagate(tree, "private")
+        detached.propagate(tree, "unbindable")  # No recursive disk of another container takes it along.
 
 
 def _map_of_root(configuration: Configuration) -> idmap.IdMap:

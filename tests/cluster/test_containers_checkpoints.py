@@ -119,7 +119,7 @@ def test_a_daemon_that_dies_while_processes_come_back_leaves_no_way_to_their_fil
     assert server.process is not None
     mounts = Path(f"/proc/{server.process.pid}/mountinfo")
     server.request("PUT", f"{counter.url}/state", {"action": "start", "stateful": True})
-    within(30, "its files are mounted", lambda: f"/devices/{name}/" in mounts.read_text())
+    within(30, "its files are mounted", lambda: f"/starts/{name}/" in mounts.read_text())
     server.kill()
     server.start().wait_ready()
     within(30, "it is known how it is", lambda: counter.shown()[0] == "Stopped")

@@ -19,8 +19,8 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.forwarder import Forward
 from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host.idmap import IdMap, can_map, has_map, of_container, unmount
-from lxdnode.drivers.runtime import checkpoint, configure, mounts
+from lxdnode.drivers.host.idmap import IdMap, can_map, has_map, of_container
+from lxdnode.drivers.runtime import checkpoint, configure, mounts, stage
 from lxdnode.drivers.runtime.configure import Access, Mount, Nic
 from lxdnode.drivers.runtime.containers import Runtime
 from lxdnode.drivers.storage.base import POOLS
@@ -120,7 +120,7 @@ class Plugging:
     def clean(self, name: str) -> None:
         """Removes what the host kept for the devices of a container that has ended. Blocks."""
         paths = Paths(self._directory, name)
-        unmount(paths.stage)
+        stage.clear(paths.stage)
         plugged = load_plugged(paths.plugged).values()
         for part in (part for one in plugged for part in one.parts if isinstance(part, Nic)):
             with _survived(name):
