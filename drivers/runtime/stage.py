@@ -79,11 +79,13 @@ def _open(configuration: Configuration, points: dict[str, bool]) -> None:
 
 
 def _map_of_root(configuration: Configuration) -> idmap.IdMap:
-    """A root that has come shifted gets a map too, which changes nothing: through a plain mount of btrfs, root inside
-    could remove subvolumes of other volumes by their numbers."""
+    """A root that has come shifted gets a map too, which has the container's ids alone and changes none. A backup can
+    bring set-user-id programs of the host's root. And through a plain mount of btrfs, root inside could remove
+    subvolumes of other volumes by their numbers."""
     if configuration.idmapped:
         return configuration.idmap
-    return idmap.UNCHANGED if idmap.can_map(configuration.rootfs) else ()
+    own = tuple(msgspec.structs.replace(entry, Nsid=entry.Hostid) for entry in configuration.idmap)
+    return own if idmap.can_map(configuration.rootfs) else ()
 
 
 def _show(mount: Mount, target: Path, entries: idmap.IdMap) -> Part:

@@ -1,11 +1,15 @@
 """Others look for the files of a container where the host has mounted them for its start."""
 
+import os
+import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from lxdnode.drivers.host import idmap
 from tests.escape.conftest import Guest, Outside
+from tests.escape.test_backups import HEADERS, forged
 from tests.harness.daemons import within
 
 pytestmark = pytest.mark.slow
@@ -40,3 +44,31 @@ def test_a_recursive_disk_brings_no_files_of_a_container_that_starts(
             waits.unlink(missing_ok=True)
     assert seen == ""
     started.result()
+
+
+def seen_in_a_start(guest: Guest, outside: Outside, script: str) -> str:
+    """What a script writes on the stage, for an account of the host that has the container's id 65535."""
+    user, group = idmap.unused_ids(idmap.decode(guest.server.get(guest.url)["config"]["volatile.idmap.next"]))
+    look, seen = outside.path / "look", outside.path / "seen"
+    look.write_text(f"cd {guest.server.directory}/starts/{guest.name} && {script}; true")
+    hook = f"lxc.hook.start-host = sh -c 'setpriv --reuid {user} --regid {group} --clear-groups sh {look} >{seen}'"
+    guest.server.patch(guest.url, {"config": {"raw.lxc": hook}})
+    guest.power("start")
+    return seen.read_text()
+
+
+def test_a_program_that_came_with_shifted_files_makes_nobody_the_hosts_root(guest: Guest, outside: Outside) -> None:
+    """A backup says that its files are shifted already, and chooses their owners."""
+    server = guest.server
+    ids = server.get(guest.url)["config"]["volatile.idmap.next"]
+    for path in (guest.rootfs.resolve(), *guest.rootfs.rglob("*")):
+        os.lchown(path, *idmap.to_host(idmap.decode(ids), 0, 0))
+    shutil.copy("/usr/bin/id", guest.rootfs / "trap")
+    (guest.rootfs / "trap").chmod(0o4755)
+    server.post(f"{guest.url}/backups", {"name": "b"})
+    files = server.request("GET", f"{guest.url}/backups/b/export")[2]
+    server.delete(guest.url)
+    backup = forged(files, guest.name, {"config": {"volatile.last_state.idmap": ids}})
+    server.ask("POST", "/1.0/containers", backup, HEADERS)
+    assert seen_in_a_start(guest, outside, "echo there; rootfs/trap -u").split()[1:] != ["0"]
+    assert guest.run("touch /new && stat -c %u:%g /new /bin/busybox") == (0, "0:0\n0:0\n")
