@@ -91,13 +91,14 @@ def _offered(plug: Plug, source: Path, recursive: bool, read_only: bool) -> Path
     if not plug.path and (way := sources.in_pool(source, plug.pools)):
         with sources.pinned(*way) as found:
             # What root in a container has made set-user-id belongs to the host's root there.
-            mounts.hold(Path(f"/proc/self/fd/{found}"), kept, recursive, read_only, set_ids=not plug.idmap)
+            pinned, is_privileged = Path(f"/proc/self/fd/{found}"), not plug.idmap
+            mounts.hold(pinned, kept, recursive, read_only, set_ids=is_privileged, nodes=is_privileged)
     elif source.is_block_device():
         _mount_block(plug, source, kept)
     elif _reaches_others(plug):
         idmap.mount(source, kept, idmap.UNCHANGED, read_only)
     elif plug.idmap and (read_only or (source.is_dir() and not recursive) or _is_closed(source)):
-        mounts.hold(source, kept, recursive, read_only)
+        mounts.hold(source, kept, recursive, read_only, nodes=not plug.path)
     else:
         return source
     return kept

@@ -10,7 +10,7 @@ _CLOSE_ON_EXEC, _CREATE = 1, 6
 _CWD, _CLONE, _RECURSIVE, _EMPTY_PATH = -100, 1, 0x8000, 0x1000
 _FROM_EMPTY, _TO_EMPTY = 0x4, 0x40
 _DETACH, _NO_FOLLOW = 2, 8
-_READ_ONLY, _NO_SET_ID, _IDMAP, _NO_LINKS = 0x1, 0x2, 0x00100000, 0x00200000
+_READ_ONLY, _NO_SET_ID, _NO_DEVICES, _IDMAP, _NO_LINKS = 0x1, 0x2, 0x4, 0x00100000, 0x00200000
 PROPAGATION: dict[str, int] = {"unbindable": 1 << 17, "private": 1 << 18, "slave": 1 << 19, "shared": 1 << 20}
 """How mounts below one, and below its source, tell each other of changes."""
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -63,6 +63,11 @@ def make_read_only(tree: int, *, recursive: bool = False) -> None:
 def ignore_set_ids(tree: int, *, recursive: bool = False) -> None:
     """Has no program there give its owner's ids, or capabilities, to who runs it."""
     _change(tree, recursive, _Attributes(set=_NO_SET_ID))
+
+
+def ignore_nodes(tree: int, *, recursive: bool = False) -> None:
+    """Has no node there open a device."""
+    _change(tree, recursive, _Attributes(set=_NO_DEVICES))
 
 
 def follow_no_links(tree: int, *, recursive: bool = False) -> None:

@@ -334,7 +334,8 @@ def _try(path: Path) -> bool:
 
 def mount(path: Path, target: Path, entries: IdMap, readonly: bool = False) -> None:
     """Mounts the tree of `path` at the new directory `target`, with the owners that a map makes of them (the empty one:
-    as they are): what a container sees of its idmapped root. DriverError. Blocks for some ms."""
+    as they are): what a container sees of its idmapped root. Nodes open no devices there. DriverError. Blocks for some
+    ms."""
     target.mkdir(exist_ok=True)
     try:
         tree = _tree(path, entries, readonly)
@@ -358,6 +359,7 @@ def _tree(path: Path, entries: IdMap, readonly: bool = False) -> int:
     tree = detached.copy(path)
     try:
         detached.propagate(tree, "private")  # Else its end would take what the host has mounted below.
+        detached.ignore_nodes(tree)
         if readonly:
             detached.make_read_only(tree)
         if entries:

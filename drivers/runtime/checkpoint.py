@@ -149,6 +149,7 @@ async def restore(
         raise DriverError(_OTHER_IDS.format(*differ))
     alike = await trio.to_thread.run_sync(outside.alike, state)
     await trio.to_thread.run_sync(outside.name_again, state)
+    await trio.to_thread.run_sync(outside.keep_flags, state, configuration)
     name, folder = configuration.name, configuration.lxc_log.parent
     arguments = ["-q", "-v", "-r", "-n", name, "-P", str(directory), "--rcfile", str(file), "-D", str(state)]
     files = {"state": str(state), "folder": str(folder), "console": str(configuration.console)}

@@ -2,7 +2,7 @@
 
 import stat
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
-from google.protobuf.wrappers_pb2 import StringValue
+from google.protobuf.wrappers_pb2 import StringValue, UInt32Value
 
 from lxdnode.drivers.errors import DriverError
 
@@ -20,10 +20,12 @@ _DUMP, _SKIPPED, _WRITTEN = 1, 6, 7
 """Of `stats-dump`."""
 _KINDS = {1: "u", 2: "g"}
 """Of `userns-N.img`: the maps of users and of groups."""
-_DEVICE, _ROOT, _PLACE, _SOURCE, _DELETED, _NAME = 3, 6, 7, 8, 16, 18
+_DEVICE, _FLAGS, _ROOT, _PLACE, _SOURCE, _DELETED, _NAME = 3, 5, 6, 7, 8, 16, 18
 """Of `mountpoints-N.img`."""
 _NAMED = b"\x92\x01"
 """What stands before a name there; its length follows."""
+_FLAGGED = b"\x28"
+"""What stands before flags there. Of several the last count."""
 _FILE, _GHOST, _KIND, _IS_GHOST = 1, 2, 3, 1
 """Of `remap-fpath`: a file that was removed but is open, and the image that has it."""
 _MODE = 3
@@ -66,21 +68,42 @@ class Mounted(NamedTuple):
 def mounts(images: Path) -> Iterator[Mounted]:
     """The mounts in all mount namespaces of a container. DriverError."""
     with _reading(images):
-        for fields in (dict(message) for image in images.glob("mountpoints-*.img") for message in _messages(image)):
-            root, place, source, name = (fields.get(one, b"").decode() for one in (_ROOT, _PLACE, _SOURCE, _NAME))
-            yield Mounted(fields[_DEVICE], root, place, source, name, bool(fields.get(_DELETED)))
+        for image in images.glob("mountpoints-*.img"):
+            yield from (_mounted(dict(message)) for message in _messages(image))
+
+
+def _mounted(fields: Mapping[int, Any]) -> Mounted:
+    root, place, source, name = (fields.get(one, b"").decode() for one in (_ROOT, _PLACE, _SOURCE, _NAME))
+    return Mounted(fields[_DEVICE], root, place, source, name, bool(fields.get(_DELETED)))
 
 
 def name_mounts(images: Path, names: Mapping[tuple[int, str], str]) -> None:
     """Gives the mounts names that have none, by `device` and `root`. DriverError."""
+
+    def named(fields: Mapping[int, Any]) -> bytes:
+        name = names.get((fields[_DEVICE], fields[_ROOT].decode()), "") if _NAME not in fields else ""
+        return _NAMED + StringValue(value=name).SerializeToString()[1:] if name else b""
+
+    _extend_mounts(images, named)
+
+
+def flag_mounts(images: Path, more: Callable[[Mounted], int]) -> None:
+    """Gives each mount `more` flags, those of mount(2). DriverError."""
+
+    def flagged(fields: Mapping[int, Any]) -> bytes:
+        flags = fields[_FLAGS] | more(_mounted(fields))
+        return _FLAGGED + UInt32Value(value=flags).SerializeToString()[1:] if flags != fields[_FLAGS] else b""
+
+    _extend_mounts(images, flagged)
+
+
+def _extend_mounts(images: Path, addition: Callable[[Mapping[int, Any]], bytes]) -> None:
     with _reading(images):
         for image in images.glob("mountpoints-*.img"):
             written = [image.read_bytes()[:_HEADER]]
             for message in _parts(image):
-                fields = dict(_fields(message))
-                name = names.get((fields[_DEVICE], fields[_ROOT].decode()), "") if _NAME not in fields else ""
-                named = message + _NAMED + StringValue(value=name).SerializeToString()[1:] if name else message
-                written += [_SIZE.pack(len(named)), named]
+                extended = message + addition(dict(_fields(message)))
+                written += [_SIZE.pack(len(extended)), extended]
             new = image.with_suffix(".new")
             new.write_bytes(b"".join(written))
             new.replace(image)  # A crash half-way would take the processes.

@@ -73,9 +73,11 @@ def _place(pid: int, tree: int, mount: Mount) -> None:
         os.close(own)
 
 
-def hold(source: Path, target: Path, recursive: bool, read_only: bool, *, set_ids: bool = True) -> None:
+def hold(
+    source: Path, target: Path, recursive: bool, read_only: bool, *, set_ids: bool = True, nodes: bool = True
+) -> None:
     """Mounts a tree or a file of the host at the new path `target` of the host, for a container that is about to start.
-    `set_ids`: whether set-user-id programs there work. DriverError."""
+    `set_ids`: whether set-user-id programs there work; `nodes`: whether device nodes do. DriverError."""
     options = ("rbind" if recursive else "bind", *(["ro"] if read_only else []), "shared")
     mount = Mount(source, str(target), options)
     with _refused(mount):
@@ -84,6 +86,8 @@ def hold(source: Path, target: Path, recursive: bool, read_only: bool, *, set_id
         try:
             if not set_ids:
                 detached.ignore_set_ids(tree, recursive=True)
+            if not nodes:
+                detached.ignore_nodes(tree, recursive=True)
             # It hears of the source's mounts and tells nothing back: else its end would unmount them on the host.
             for propagation in ("slave", "shared"):
                 detached.propagate(tree, propagation, recursive=True)

@@ -3,12 +3,13 @@
 CRIU finds each of these mounts by its path on this host, and follows links on the way. Owns which paths it may go;
 refuses to mount anything."""
 
+import os
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.runtime.configure import HOST_MOUNTS
-from lxdnode.drivers.runtime.criu_images import Mounted, mounts, name_mounts, sees_all_groups, unmarked
+from lxdnode.drivers.runtime.configure import HOST_MOUNTS, Configuration, Mount
+from lxdnode.drivers.runtime.criu_images import Mounted, flag_mounts, mounts, name_mounts, sees_all_groups, unmarked
 
 NODES = tuple(f"dev/{name}" for name in ("full", "null", "random", "tty", "urandom", "zero"))
 """What liblxc mounts from the host's /dev."""
@@ -50,6 +51,22 @@ def name_again(state: Path) -> None:
     """Has CRIU take what is mounted in several places of a container from the host each time, as it fails to mount a
     file from another place: each mount namespace inside has /dev/null. DriverError."""
     name_mounts(state, {(one.device, one.root): one.name for one in mounts(state) if one.name not in ("", _GUESSED)})
+
+
+def keep_flags(state: Path, configuration: Configuration) -> None:
+    """Has the root and the disks come back with `nodev` and `nosuid` where the host gives them so. The kernel lets CRIU
+    take neither away, and the processes may have been stored without: LXD sets none. DriverError."""
+    given = {one.path.strip("/"): _flags(one.source) for one in configuration.parts if isinstance(one, Mount)}
+    roots, own = {one.device for one in mounts(state) if one.place == "/"}, _flags(configuration.rootfs)
+    flag_mounts(state, lambda one: given.get(one.name, 0) if one.name else own if one.device in roots else 0)
+
+
+def _flags(path: Path) -> int:
+    """These two have the same numbers in mount(2)."""
+    try:
+        return os.statvfs(path).f_flag & (os.ST_NODEV | os.ST_NOSUID)
+    except OSError:  # An optional source that has gone.
+        return 0
 
 
 def _astray(found: list[Mounted]) -> Iterator[str]:

@@ -3,16 +3,19 @@
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from typing import Any
 
 import pytest
+from google.protobuf.wrappers_pb2 import UInt32Value
 
 from lxdnode.drivers.host.cgroup import detect
+from lxdnode.drivers.runtime import criu_images
 from tests.escape.conftest import Guest, Outside
+from tests.escape.test_devices import LOOPS, bring
 from tests.harness.counter import Counter, can
 from tests.harness.daemons import ApiError, Daemon, within
-from tests.harness.namespaces import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.lab, can]
 
@@ -156,19 +159,32 @@ def test_what_was_given_read_only_stays_so(guest: Guest, runs: Counter, outside:
     assert outside.is_untouched()
 
 
-def test_a_node_of_an_image_is_no_device(guest: Guest, runs: Counter) -> None:
+def test_a_node_that_was_not_given_is_no_device(guest: Guest, runs: Counter) -> None:
     """Such as one of the host's disk; here it is harmless. The container has control groups of its own, for which the
     kernel changes no rules as a whole."""
     own = "mkdir /g && mount -t cgroup -o devices none /g && mkdir /g/own && umount /g"
     assert detect().version("devices") != 1 or guest.run(own)[0] == 0
-    node = guest.rootfs / "node"
-    run("mknod", "-m", "666", str(node), *_LOOP_CONTROL)
+    bring(guest, "node", LOOPS)
     assert "Operation not permitted" in guest.run(": < /node")[1]
     rest(runs)
     assert "Operation not permitted" in guest.run(": < /node")[1]
 
 
-_LOOP_CONTROL = ("c", "10", "237")
+def test_processes_that_were_stored_without_nodev_come_back_with_it(
+    volume: dict[str, str], guest: Guest, runs: Counter
+) -> None:
+    """As those of LXD are: the kernel refused CRIU their flags."""
+    guest.plug(v=volume)
+    assert guest.run("mkdir /again && mount --bind /bin /again") == (0, "")
+    runs.change("stop", stateful=True)
+    criu_images._extend_mounts(guest.rootfs.with_name("state"), _without_nodev)
+    runs.change("start", stateful=True)
+    assert guest.run("grep -E ' /(v|again)? ' /proc/mounts | grep -c nodev") == (0, "3\n")
+
+
+def _without_nodev(fields: Mapping[int, Any]) -> bytes:
+    flags = UInt32Value(value=fields[5] & ~os.ST_NODEV).SerializeToString()[1:]
+    return b"\x28" + flags if fields[7] in (b"/", b"/v", b"/again") else b""
 
 
 def test_a_container_that_was_isolated_meanwhile_has_no_processes_with_the_ids_of_others(runs: Counter) -> None:

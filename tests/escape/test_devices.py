@@ -19,7 +19,7 @@ LOOPS = Path("/dev/loop-control")
 """A device that is there, that no container needs, and that does nothing when it is opened."""
 
 
-def test_a_node_that_an_image_brings_opens_no_device_of_the_host(guest: Guest) -> None:
+def test_a_node_that_was_not_given_opens_no_device_of_the_host(guest: Guest) -> None:
     disk = next(path for path in Path("/dev").iterdir() if path.is_block_device())
     for name, device in (("disk", disk), ("loops", LOOPS)):
         bring(guest, name, device)
@@ -100,10 +100,15 @@ def test_a_link_in_a_disk_below_dev_opens_no_device_of_the_host(guest: Guest) ->
 
 
 def bring(guest: Guest, name: str, device: Path) -> None:
-    """The image has a node with the numbers of a device of the host, for everybody."""
-    found = device.stat()
-    os.mknod(guest.rootfs / name, stat.S_IFMT(found.st_mode), found.st_rdev)
-    (guest.rootfs / name).chmod(0o666)
+    """The container has a node with the numbers of a device of the host, for everybody. It is on a disk, where only the
+    rules for devices refuse it: among the container's own files no node works."""
+    found, folder = device.stat(), guest.server.directory / "brought"
+    folder.mkdir(exist_ok=True)
+    (folder / name).unlink(missing_ok=True)
+    os.mknod(folder / name, stat.S_IFMT(found.st_mode), found.st_rdev)
+    (folder / name).chmod(0o666)
+    (guest.rootfs / name).symlink_to(f"nodes/{name}")
+    guest.plug(nodes={"type": "disk", "source": str(folder), "path": "/nodes"})
 
 
 @pytest.fixture

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import stat
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -10,6 +11,7 @@ import pytest
 from lxdnode.drivers.host import idmap
 from tests.escape.conftest import Guest, Outside
 from tests.escape.test_backups import HEADERS, forged
+from tests.escape.test_devices import LOOPS
 from tests.harness.daemons import within
 
 pytestmark = pytest.mark.slow
@@ -72,3 +74,25 @@ def test_a_program_that_came_with_shifted_files_makes_nobody_the_hosts_root(gues
     server.ask("POST", "/1.0/containers", backup, HEADERS)
     assert seen_in_a_start(guest, outside, "echo there; rootfs/trap -u").split()[1:] != ["0"]
     assert guest.run("touch /new && stat -c %u:%g /new /bin/busybox") == (0, "0:0\n0:0\n")
+
+
+@pytest.mark.parametrize("way", ["rootfs", "volume", "shifted volume", "disk"])
+def test_a_node_that_came_with_the_files_opens_no_device_for_an_account(
+    guest: Guest, outside: Outside, way: str, request: pytest.FixtureRequest
+) -> None:
+    """The container's rules for devices do not hold for an account, to which root inside can also hand a descriptor."""
+    server, folder = guest.server, guest.rootfs
+    if "volume" in way:
+        server.lxc("storage", "volume", "create", "default", "v", f"security.shifted={str(way != 'volume').lower()}")
+        request.addfinalizer(lambda: server.lxc("storage", "volume", "delete", "default", "v"))
+        request.addfinalizer(lambda: server.lxc("delete", "--force", guest.name))
+        guest.plug(v={"type": "disk", "pool": "default", "source": "v", "path": "/mnt"})
+        folder = server.directory / "storage-pools/default/custom/default_v"
+        folder.chmod(0o755)
+    elif way == "disk":
+        folder = guest.rootfs / "bin"
+        guest.plug(d={"type": "disk", "source": str(folder), "path": "/mnt"})
+    os.mknod(folder / "node", stat.S_IFCHR, LOOPS.stat().st_rdev)
+    (folder / "node").chmod(0o666)
+    script = "for at in rootfs 0 1 2; do test -c $at/node && echo found && (: <$at/node) && echo opened; done"
+    assert seen_in_a_start(guest, outside, script) == "found\n"
