@@ -89,11 +89,10 @@ def _mtu_of(kernel: Any, bridge: str) -> int | None:
 
 def _connect(kernel: Any, nic: Nic) -> None:
     index = socket.if_nametoindex(nic.host_name)
+    ports.heed_no_router(nic.host_name)
     if nic.link:
         Path(f"/proc/sys/net/ipv6/conf/{nic.host_name}/disable_ipv6").write_text("1")
         ports.join(kernel, nic.link, nic.host_name, nic.vlan)
-    else:
-        ports.heed_no_router(nic.host_name)
     kernel.link("set", index=index, state="up")
 
 

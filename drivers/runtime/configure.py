@@ -271,12 +271,13 @@ def _nics(nics: Iterable[Nic]) -> Iterable[str]:
 
 
 def _script(nic: Nic) -> str:
-    """The shell command that follows when the host's end is made; that of a pair in no bridge is told what
-    `ports.heed_no_router` says."""
-    if nic.type != "veth" or nic.link:
-        return nic.joining
+    """The shell command that follows when the host's end is made; that of a pair is told what
+    `ports.heed_no_router` says. Also in a bridge: frames for 01:80:c2:00:00:0e reach the host on the port itself."""
+    if nic.type != "veth":
+        return ""
     script = 'for file; do ! test -e "$file" || echo 0 >"$file"; done'
-    return shlex.join(["sh", "-c", script, "sh", *router_files(nic.host_name)])
+    deaf = shlex.join(["sh", "-c", script, "sh", *router_files(nic.host_name)])
+    return f"{deaf} && {nic.joining}" if nic.joining else deaf
 
 
 def router_files(interface: str) -> list[str]:

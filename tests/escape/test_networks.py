@@ -17,6 +17,17 @@ sender.sendto(bytes([134, 0, 0, 0, 64, 8, 7, 8, *bytes(8)]), ("ff02::1", 0, 0, i
 """
 """That everybody is to send what leads elsewhere to us."""
 
+_PAST_THE_BRIDGE = """\
+import socket, struct
+ends = b"".join(socket.inet_pton(socket.AF_INET6, one) for one in ("fe80::bad", "ff02::1"))
+message = bytearray([134, 0, 0, 0, 64, 8, 7, 8, *bytes(8)])
+found = sum(struct.unpack("!24H", ends + message)) + len(message) + 58
+message[2:4] = struct.pack("!H", ~((found >> 16) + (found & 0xFFFF)) & 0xFFFF)
+with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as sender:
+    packet = struct.pack("!IHBB", 6 << 28, len(message), 58, 255) + ends + message
+    sender.sendto(packet, ("eth0", 0x86DD, 0, 0, bytes.fromhex("0180c200000e")))
+"""
+"""The same to an address for which a bridge takes nothing: the host gets it on its end of the pair."""
 
 _REDIRECT = """\
 import socket, struct
@@ -52,6 +63,7 @@ def test_no_container_is_the_router_of_the_host(guest: Guest, nic: dict[str, str
     guest.plug(**wanted)
     assert guest.run("ip link set eth0 up; sleep 3")[0] == 0  # Its own address takes a moment.
     run(*inside(guest), _ADVERTISE)
+    run(*inside(guest), _PAST_THE_BRIDGE)
     assert run(*guest.server.host.enter, "ip", "-6", "route", "show", "default") == ""
 
 
@@ -65,17 +77,23 @@ def quiet(guest: Guest) -> Iterator[list[str]]:
     run(*enter, "ip", "neighbour", "replace", "192.0.2.253", "lladdr", "02:00:00:00:00:01", "dev", "eth0")
     run(*enter, "ip", "route", "replace", "198.51.100.0/24", "via", "192.0.2.254")
     yield enter
+    run(*enter, "ip", "route", "flush", "cache")
     run(*enter, "ip", "address", "delete", "192.0.2.1/24", "dev", "eth0")
     run(*enter, "sysctl", "-w", "net.ipv4.ip_forward=1")
 
 
+@pytest.mark.parametrize("nic", [{"nictype": "bridged", "parent": "lxdbr0"}, {"nictype": "p2p"}])
 @pytest.mark.parametrize("moment", ["from the start", "plugged"])
-def test_no_container_sends_what_the_host_has_for_others_elsewhere(guest: Guest, quiet: list[str], moment: str) -> None:
-    wanted = {"eth0": {"type": "nic", "name": "eth0", "nictype": "p2p"}}
+def test_no_container_sends_what_the_host_has_for_others_elsewhere(
+    guest: Guest, quiet: list[str], nic: dict[str, str], moment: str
+) -> None:
+    wanted = {"eth0": {"type": "nic", "name": "eth0", **nic}}
     guest.plug(**(wanted if moment == "from the start" else {"eth0": {"type": "none"}}))
     guest.power("start")
     guest.plug(**wanted)
-    up = "ip link set eth0 up && ip address add 203.0.113.2/24 dev eth0 && ip route add default dev eth0"
+    up = "ip link set eth0 up && ip address add 203.0.113.2/24 dev eth0 && ip route add 192.0.2.1 dev eth0"
     assert guest.run(up)[0] == 0
+    if "parent" in nic:  # Past the bridge.
+        run(*inside(guest)[:-2], "ip", "neighbour", "add", "192.0.2.1", "lladdr", "01:80:c2:00:00:0e", "dev", "eth0")
     run(*inside(guest), _REDIRECT)
     assert "via 192.0.2.254" in run(*quiet, "ip", "route", "get", "198.51.100.1")
