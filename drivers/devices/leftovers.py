@@ -3,13 +3,14 @@ interfaces of cards.
 
 Owns their removal, when the device or the container is no more; refuses to make them (each type does)."""
 
+import errno
 from collections.abc import Iterator
 from pathlib import Path
 
 from lxdnode.drivers.devices import cards, forwarding, tables, vlans
 from lxdnode.drivers.devices.device import mark
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host import detached
+from lxdnode.drivers.host import detached, mountinfo
 
 
 def remove(directory: Path, device: str | None = None) -> None:
@@ -24,7 +25,7 @@ def remove(directory: Path, device: str | None = None) -> None:
             vlans.remove(path)
         elif path.name.startswith(f"{cards.KIND}."):
             cards.give_back(path)
-        else:
+        elif not path.name.startswith("disk."):
             path.unlink(missing_ok=True)
 
 
@@ -36,8 +37,18 @@ def unmount(directory: Path, device: str | None = None) -> None:
         try:
             if path.is_dir():
                 path.rmdir()
+            elif path.name.startswith("disk."):
+                path.unlink(missing_ok=True)
         except OSError as error:
-            raise DriverError(f"{path} cannot be removed: {error.strerror}") from None
+            if error.errno != errno.EBUSY or _is_mounted(path):
+                raise DriverError(f"{path} cannot be removed: {error.strerror}") from None
+
+
+def _is_mounted(path: Path) -> bool:
+    """A mount point is also busy while a recursive disk of another container has a copy of its mount. It is empty
+    then, and stays."""
+    real = path.resolve()
+    return any(point == real for point, _source in mountinfo.mounts())
 
 
 def _kept(directory: Path, device: str | None) -> Iterator[Path]:

@@ -48,6 +48,21 @@ def test_a_recursive_disk_brings_no_files_of_a_container_that_starts(
     started.result()
 
 
+@pytest.mark.parametrize(("name", "source"), [("folder", "."), ("file", "secret")])
+def test_a_recursive_disk_keeps_no_other_container_from_losing_its_disks(
+    guest: Guest, victim: Guest, outside: Outside, name: str, source: str
+) -> None:
+    """It has copies of what the host has mounted for them. Where mounts are not shared, those stay."""
+    disk = {"type": "disk", "path": "/mnt/disk", "readonly": "true"}
+    victim.plug(**{name: disk | {"source": str(outside.path / source)}})
+    victim.power("start")
+    guest.plug(d=disk | {"source": str(guest.server.directory), "recursive": "true"})
+    guest.power("start")
+    guest.server.lxc("config", "device", "remove", victim.name, name)
+    guest.server.lxc("delete", "--force", victim.name)
+    assert outside.is_untouched()
+
+
 def seen_in_a_start(guest: Guest, outside: Outside, script: str) -> str:
     """What a script writes on the stage, for an account of the host that has the container's id 65535."""
     user, group = idmap.unused_ids(idmap.decode(guest.server.get(guest.url)["config"]["volatile.idmap.next"]))
