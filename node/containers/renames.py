@@ -50,7 +50,7 @@ class Renames:
     async def _rename(self, found: Expanded, new: str, author: str) -> None:
         id, old, pool = found.id, found.name, found.container.pool
         write = partial(self._node.store.transact, author=author, request=f"rename container {old}")
-        await write(partial(names.promise, id=id, name=new), waits=True)
+        await write(partial(names.promise, id=id, name=new), undo=Undo())  # The client waits for the outcome.
         check_name_unused(self._node.notes, id, pool, new)
         async with Undo() as undo:
             undo.add("remove the intent", self._data.forget_intent, id)
