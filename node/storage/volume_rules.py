@@ -16,10 +16,10 @@ from lxdnode.node.containers.records import KIND as CONTAINER
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
 from lxdnode.node.images import rules as image_rules
 from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.storage import volume_names
 from lxdnode.node.storage.records import (
     KIND,
     POOLS,
-    PREFIX,
     VOLUME_SNAPSHOTS,
     VOLUMES,
     ContentType,
@@ -141,20 +141,11 @@ def reserve(draft: Draft, pool_id: str, pool: Pool, fresh: Volume) -> str:
         raise NodeError(str(error)) from None
     id = str(uuid.uuid4())
     try:
-        draft.name(names_of(pool_id, fresh), fresh.name, id)
+        volume_names.take(draft, (pool_id, pool), id, fresh, "")
     except AlreadyExists:
         raise NodeError(f"a storage volume of type {fresh.kind} does already exist") from None
-    _check_place(draft, pool_id, fresh)
     draft.put(VOLUMES, id, msgspec.structs.replace(fresh, phase="pending"), pool_id)
     return id
-
-
-def _check_place(view: View, pool_id: str, volume: Volume) -> None:
-    """NodeError when a volume would lie where another one does: `default_NAME` of an earlier version, and NAME."""
-    name = PREFIX + volume.name if volume.prefix else volume.name.removeprefix(PREFIX)
-    id = view.find(names_of(pool_id, volume), name) if name != volume.name else None
-    if id is not None and on_host(get(view, pool_id, id)) == on_host(volume):
-        raise NodeError(f'Volume "{name}" lies where "{volume.name}" would: choose another name')
 
 
 def confirm(draft: Draft, pool_id: str, id: str) -> None:
@@ -243,12 +234,11 @@ def rename(draft: Draft, pool: tuple[str, Pool], id: str, name: str) -> None:
     pool_id, record = pool
     volume = get(draft, pool_id, id)
     check_new("custom", name)
-    kind = names_of(pool_id, volume)
     check_renamable(draft, record.name, volume)
-    draft.name(kind, name, id, f"Name '{name}' already in use")
-    draft.unname(kind, volume.name)
     renamed = msgspec.structs.replace(volume, name=name)
-    _check_place(draft, pool_id, renamed)
+    volume_names.release(draft, pool_id, id)
+    volume_names.take(draft, pool, id, renamed, f"Name '{name}' already in use")
+    draft.unname(names_of(pool_id, volume), volume.name)
     draft.put(VOLUMES, id, renamed, pool_id)
     _rewrite_users(draft, record.name, volume, record.name, name)
 
@@ -257,6 +247,7 @@ def change_member(draft: Draft, pool_id: str, id: str, member: int) -> None:
     """Gives a volume that all members see to another one. NodeError when that has one of its name."""
     volume = get(draft, pool_id, id)
     moved = msgspec.structs.replace(volume, member=member)
+    volume_names.release(draft, pool_id, id)
     draft.name(names_of(pool_id, moved), volume.name, id, f"Name '{volume.name}' already in use")
     draft.unname(names_of(pool_id, volume), volume.name)
     draft.put(VOLUMES, id, moved, pool_id)
@@ -309,6 +300,7 @@ def forget(draft: Draft, pool_id: str, id: str) -> None:
     """Deletes the document of a volume whose data have gone; nothing when there is none."""
     volume = draft.get(VOLUMES, id, pool_id)
     if volume is not None:
+        volume_names.release(draft, pool_id, id)
         draft.unname(names_of(pool_id, volume), volume.name)
         draft.delete(VOLUMES, id, pool_id)
         for snapshot, _ in list(draft.all(VOLUME_SNAPSHOTS, id)):

@@ -13,11 +13,11 @@ from lxdnode.drivers.storage.base import Driver, ImageContent, Kind
 from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.durable import left_work
-from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.members.rules import find_member
 from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
-from lxdnode.node.storage import volume_rules
+from lxdnode.node.storage import volume_names, volume_rules
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import POOLS, VOLUMES, Volume, names_of, on_host
 from lxdnode.node.storage.sizes import apply_size
@@ -132,24 +132,47 @@ class Volumes:
 
     async def rename(self, pool: str, id: str, name: str, author: str) -> None:
         """Gives a volume of this member another name."""
-        driver = self._pools.driver(pool)
-        view = self._node.store.view()
-        pool_id, _record = view.named(POOLS, pool)
-        async with self._node.locks.hold(id, "rename"), Undo() as undo:
-            old = volume_rules.get(self._node.store.view(), pool_id, id)
-            self._dry_run(lambda draft: volume_rules.rename(draft, draft.named(POOLS, pool), id, name))
-            before, after = on_host(old), on_host(msgspec.structs.replace(old, name=name))
+        try:
+            async with self._node.locks.hold(id, "rename"):
+                await self._rename(pool, id, name, author)
+        except Exception:  # Not when the daemon ends: the data may have the new name until its successor comes.
+            if id in volume_names.waiting(self._node.store.view()):
+                with suppress(Unavailable):
+                    await self._node.arrears.do(self._release, id)
+            raise
+
+    async def _rename(self, pool: str, id: str, name: str, author: str) -> None:
+        driver, view = self._pools.driver(pool), self._node.store.view()
+        old = volume_rules.get(view, view.named(POOLS, pool)[0], id)
+        new, request = msgspec.structs.replace(old, name=name), f"rename volume {old.name}"
+        before, after = on_host(old), on_host(new)
+
+        def promise(draft: Draft) -> None:
+            volume_names.promise(draft, draft.named(POOLS, pool), id, new)
+
+        def rename(draft: Draft) -> None:
+            volume_rules.rename(draft, draft.named(POOLS, pool), id, name)
+
+        self._dry_run(rename)
+        async with Undo() as undo:
             self._node.notes.put(_RENAMES, id, _Rename((before.name, after.name)))
             undo.add("remove the intent", self._node.notes.delete, _RENAMES, id)
+            await self._write(author, request, promise, undo)
             await driver.rename_volume(before, after.name)
             undo.add(f"rename volume {old.name} back", driver.rename_volume, after, before.name)
-            await self._write(
-                author,
-                f"rename volume {old.name}",
-                lambda draft: volume_rules.rename(draft, draft.named(POOLS, pool), id, name),
-                undo,
-            )
+            await self._write(author, request, rename, undo)
         self._node.notes.delete(_RENAMES, id)
+
+    async def _release(self, id: str) -> None:
+        """Frees the name that was promised to a volume of this member, unless a rename has a note."""
+
+        def release(draft: Draft) -> None:
+            with suppress(NotFound):
+                pool, volume = volume_rules.locate(draft, id)
+                if volume.member == self._node.member and id not in self._node.notes.names(_RENAMES):
+                    volume_names.release(draft, draft.named(POOLS, pool)[0], id)
+
+        await self._write(f"member:{self._node.member}", "free a name", release)
 
     def _dry_run(self, rule: Callable[[Draft], object]) -> None:
         """Runs a rule on the newest snapshot for its refusals alone, before the host is touched."""
@@ -215,6 +238,9 @@ class Volumes:
                     with suppress(NotFound):
                         await self._name_as_documented(id, intent.names)
                     self._node.notes.delete(_RENAMES, id)
+        for id in volume_names.waiting(self._node.store.view()):
+            with left_work(volume=id):
+                await self._node.arrears.do(self._release, id)
         for id in self._node.notes.names(_CHANGES):
             async with self._node.locks.hold(id, "change"):
                 with left_work(volume=id):
@@ -238,7 +264,13 @@ class Volumes:
 
     def reconciler(self) -> Reconciler:
         """Finishes volumes that a former daemon of this member was making or removing."""
-        return Reconciler(VOLUMES.name, self._ids, self.reconcile)
+        return Reconciler(VOLUMES.name, self._ids, self._reconcile_confirmed)
+
+    async def _reconcile_confirmed(self, id: str) -> None:
+        """Old documents may show a removal that has ended, and the name may be another volume's by now."""
+        if self._left(id) and await self._node.store.barrier() is not None:
+            raise Unavailable("the cluster cannot say whether the volume is still to be removed")
+        await self.reconcile(id)
 
     def _ids(self) -> Iterable[str]:
         view = self._node.store.view()

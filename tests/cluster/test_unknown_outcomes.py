@@ -3,10 +3,13 @@
 import json
 import signal
 import time
+from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
+from tests.cluster.conftest import three_running
 from tests.harness.daemons import Cluster, Daemon, UnixConnection, within
 
 pytestmark = pytest.mark.slow
@@ -14,6 +17,24 @@ pytestmark = pytest.mark.slow
 UNKNOWN = 5.5
 """Seconds after which nobody waits for the outcome of a change any more."""
 VOLUMES = "/1.0/storage-pools/default/volumes/custom"
+_WAITING = """
+import os, trio
+from lxdnode.drivers.storage.registry import find
+from lxdnode.node import cli
+rename = find("dir").rename_volume
+async def late(*arguments):
+    await rename(*arguments)
+    while os.path.exists(os.environ["LXD_DIR"] + ".renamed"):
+        await trio.sleep(0.02)
+find("dir").rename_volume = late
+cli.main()
+"""
+
+
+@pytest.fixture
+def slowed(directory: Path) -> Iterator[Cluster]:
+    """Who has renamed a volume on its host waits while there is a file DIRECTORY.renamed."""
+    yield from three_running(_WAITING, directory, "w")
 
 
 def leading(cluster: Cluster) -> tuple[Daemon, list[Daemon]]:
@@ -41,21 +62,24 @@ def test_a_container_has_its_files_when_its_new_name_was_in_doubt(cluster: Clust
     leader.lxc("delete", "--force", "new")
 
 
-def test_a_volume_has_its_files_when_the_daemon_died_before_its_new_name_was_known(cluster: Cluster) -> None:
-    leader, others = leading(cluster)
+def test_a_volume_has_its_files_when_the_daemon_died_before_its_new_name_was_known(slowed: Cluster) -> None:
+    leader, others = leading(slowed)
     leader.post(VOLUMES, {"name": "old"})
-    number = cluster.members.index(leader) + 1
+    number = slowed.members.index(leader) + 1
     files = "storage-pools/default/custom"
-    cluster.switch.cut(number)
+    (flag := Path(f"{leader.directory}.renamed")).touch()
     try:
         with closing(UnixConnection(str(leader.socket), 20)) as connection:
             connection.request("POST", f"{VOLUMES}/old", json.dumps({"name": "new"}))
             within(5, "the files are moved", (leader.mounted / files / "default_new").exists)
+            slowed.switch.cut(number)
+            flag.unlink()
+            time.sleep(0.3)  # Its last change is on its way.
             leader.kill()
-        within(10, "the others go on", lambda: cluster.leader() in others)
+        within(10, "the others go on", lambda: slowed.leader() in others)
     finally:
-        cluster.switch.heal(number)
+        slowed.switch.heal(number)
     leader.start().wait_ready()
     assert leader.get(VOLUMES) == [f"{VOLUMES}/old"]
     assert (leader.mounted / files / "default_old").exists()
-    leader.delete(f"{VOLUMES}/old")
+    leader.post(VOLUMES, {"name": "new"})

@@ -1,0 +1,173 @@
+"""Two pieces of work want one name for a custom volume. Who fails must not remove the data of the other. The tools of
+Ceph are left out; what its driver has in common with those of LVM and ZFS is there."""
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.base import Kind
+from lxdnode.drivers.storage.base import Volume as HostVolume
+from lxdnode.drivers.storage.ceph.driver import Ceph
+from lxdnode.node.durable import Notes
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.node import Locks
+from lxdnode.node.storage import volume_rules
+from lxdnode.node.storage.records import KIND, POOLS, PREFIX, VOLUMES, Pool, Volume
+from lxdnode.node.storage.volumes import Volumes
+from lxdnode.node.store.arrears import Arrears
+from lxdnode.node.store.documents import Draft
+from lxdnode.node.store.store import Store
+from tests.harness.logs import Cluster, within
+
+
+class Played(Ceph):
+    """`images`: what is in them, by name. A tool waits while `held` has an event for it."""
+
+    images: dict[str, str]
+    held: defaultdict[str, list[trio.Event]]
+
+    async def _tool(self, tool: str, new: HostVolume) -> None:
+        if self.held[tool]:
+            await self.held[tool].pop().wait()
+        if new.name in self.images:
+            raise DriverError("rbd: File exists")
+
+    async def _all(self) -> list[HostVolume]:
+        return [HostVolume(Kind.CUSTOM, name) for name in self.images]
+
+    async def _make(self, volume: HostVolume) -> None:
+        await self._tool("make", volume)
+        self.images[volume.name] = ""
+
+    async def _rename(self, volume: HostVolume, renamed: HostVolume) -> None:
+        await self._tool("rename", renamed)
+        self.images[renamed.name] = self.images.pop(volume.name)
+        for waits in self.held.pop("renamed", []):
+            await waits.wait()
+
+    async def _destroy(self, volume: HostVolume) -> None:
+        self.images.pop(volume.name, None)
+
+    async def _nothing(self, *arguments: object) -> None:
+        """No file system is there."""
+
+    _mount = _unmount = set_quota = _nothing  # type: ignore[assignment]
+
+
+class Place:
+    """Three members with the pool `p`."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.images: dict[str, str] = {}
+        self.held = defaultdict[str, list[trio.Event]](list)
+        self.one, self.two = (self.daemon(number) for number in (1, 2))
+
+    def daemon(self, number: int) -> Volumes:
+        log, folder = self.cluster.logs[number], self.cluster.folder / f"state{number}"
+        driver = Played(folder, "p", {})
+        driver.images, driver.held = self.images, self.held
+        driver.mount_point.mkdir(parents=True, exist_ok=True)
+        node: Any = SimpleNamespace(store=Store(log, number), log=log, member=number, notes=Notes(folder / "notes"))
+        node.locks, node.arrears = Locks(), Arrears()
+        pools: Any = SimpleNamespace(driver=lambda name: driver, held=lambda name: nullcontext())
+        return Volumes(node, pools)
+
+    async def make(self, member: Volumes, name: str) -> str:
+        """Makes a volume with data; returns its id."""
+        await member.create("p", Volume(name=name, member=0, prefix=PREFIX), "test")
+        self.images[PREFIX + name] = f"data of {name}"
+        return volume_rules.holders(member._node.store.view(), "id", name)[member._node.member]
+
+    async def begin(self, tool: str, work: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[None]]:
+        """Begins work, which waits for a tool unless it is refused before; returns what ends it."""
+        goes_on, ended = trio.Event(), trio.Event()
+
+        async def run() -> None:
+            with suppress(NodeError, DriverError):
+                await work()
+            ended.set()
+
+        async def end() -> None:
+            goes_on.set()
+            await ended.wait()
+
+        self.held[tool].append(goes_on)
+        self.cluster.nursery.start_soon(run)
+        await within(5, lambda: ended.is_set() or not self.held[tool])
+        self.held[tool].clear()
+        return end
+
+
+@pytest.fixture
+async def place(tmp_path: Path, nursery: trio.Nursery) -> Place:
+    def write(draft: Draft) -> None:
+        draft.name(KIND, "p", "id")
+        draft.put(POOLS, "id", Pool(name="p", driver="ceph", phase="created"))
+
+    cluster = Cluster(tmp_path, nursery)
+    await cluster.found(3)
+    await Store(cluster.logs[1], 1).transact(write, author="test", request="create")
+    await within(5, lambda: all(Store(log, 1).view().find(KIND, "p") for log in cluster.logs.values()))
+    return Place(cluster)
+
+
+async def test_two_members_do_not_make_one_volume(place: Place) -> None:
+    end = await place.begin("make", lambda: place.make(place.one, "x"))
+    with pytest.raises(NodeError, match="already exist"):
+        await place.make(place.two, "x")
+    await end()
+    assert place.images == {"default_x": "data of x"}
+
+
+@pytest.mark.parametrize("other", ["one", "two"])
+async def test_a_creation_removes_no_volume_that_is_being_given_its_name(place: Place, other: str) -> None:
+    id = await place.make(place.one, "a")
+    end_rename = await place.begin("rename", lambda: place.one.rename("p", id, "x", "test"))
+    end_creation = await place.begin("make", lambda: place.make(getattr(place, other), "x"))
+    place.held["renamed"].append(later := trio.Event())
+    async with trio.open_nursery() as ending:
+        ending.start_soon(end_rename)
+        await within(5, lambda: "default_x" in place.images)
+        await end_creation()
+        later.set()
+    assert place.images == {"default_x": "data of a"}
+
+
+async def test_the_name_is_free_again_after_a_failure_and_after_a_crash(place: Place) -> None:
+    id = await place.make(place.one, "a")
+    place.images["default_x"] = "unknown"
+    with pytest.raises(DriverError, match="exists already"):
+        await place.one.rename("p", id, "x", "test")
+    del place.images["default_x"]
+    await place.make(place.two, "x")
+    place.held["rename"].append(trio.Event())
+    async with trio.open_nursery() as dying:
+        dying.start_soon(place.one.rename, "p", id, "y", "test")
+        await within(5, lambda: not place.held["rename"])
+        dying.cancel_scope.cancel()
+    await place.daemon(1).finish()
+    await place.make(place.two, "y")
+    assert sorted(place.images.values()) == ["data of a", "data of x", "data of y"]
+
+
+async def test_a_member_that_is_cut_off_does_not_repeat_a_deletion(place: Place) -> None:
+    """It has not heard that the deletion has ended, and another member has made a volume of that name since."""
+    late, other = (place.two, place.one) if place.cluster.logs[1].is_leader else (place.one, place.two)
+    id = await place.make(late, "x")
+    await late._write("test", "delete", lambda draft: volume_rules.condemn(draft, draft.named(POOLS, "p"), id))
+    place.images.clear()
+    place.cluster.cut(late._node.member)
+    await other._write("test", "forget", lambda draft: volume_rules.forget(draft, "id", id))
+    await place.make(other, "x")
+    assert late._node.store.view().get(VOLUMES, id, "id")
+    with pytest.raises(Unavailable):
+        await late.reconciler().reconcile(id)
+    assert place.images == {"default_x": "data of x"}
