@@ -132,6 +132,7 @@ class Volumes:
 
     async def rename(self, pool: str, id: str, name: str, author: str) -> None:
         """Gives a volume of this member another name."""
+        await self._node.until_ready()  # A note that the daemon before has left is judged by all documents.
         try:
             async with self._node.locks.hold(id, "rename"):
                 await self._rename(pool, id, name, author)
@@ -142,12 +143,16 @@ class Volumes:
             raise
 
     async def _rename(self, pool: str, id: str, name: str, author: str) -> None:
-        driver, view = self._pools.driver(pool), self._node.store.view()
-        old = volume_rules.get(view, view.named(POOLS, pool)[0], id)
+        await self._finish_rename(id)
+        driver, old = (
+            self._pools.driver(pool),
+            volume_rules.locate_own(self._node.store.view(), id, self._node.member)[1],
+        )
         new, request = msgspec.structs.replace(old, name=name), f"rename volume {old.name}"
         before, after = on_host(old), on_host(new)
 
         def promise(draft: Draft) -> None:
+            volume_rules.locate_own(draft, id, self._node.member)
             volume_names.promise(draft, draft.named(POOLS, pool), id, new)
 
         def rename(draft: Draft) -> None:
@@ -158,9 +163,15 @@ class Volumes:
             self._node.notes.put(_RENAMES, id, _Rename((before.name, after.name)))
             undo.add("remove the intent", self._node.notes.delete, _RENAMES, id)
             await self._write(author, request, promise, undo)
+        async with Undo() as undo:
+            undo.add(f"rename volume {old.name} back", self._name_back, id, driver, before, after)
             await driver.rename_volume(before, after.name)
-            undo.add(f"rename volume {old.name} back", driver.rename_volume, after, before.name)
             await self._write(author, request, rename, undo)
+        self._node.notes.delete(_RENAMES, id)
+
+    async def _name_back(self, id: str, driver: Driver, before: HostVolume, after: HostVolume) -> None:
+        """A driver may fail when the data have the new name. Note and promise stay unless they have the old one."""
+        await _give_name(driver, before, after)
         self._node.notes.delete(_RENAMES, id)
 
     async def _release(self, id: str) -> None:
@@ -232,12 +243,10 @@ class Volumes:
     async def finish(self) -> None:
         """Has volumes whose change was broken off bear the names, and have the sizes, that their documents say. Needs
         all documents."""
-        for id, intent in list(self._node.notes.all(_RENAMES, _Rename)):
+        for id in self._node.notes.names(_RENAMES):
             async with self._node.locks.hold(id, "rename"):
                 with left_work(volume=id):
-                    with suppress(NotFound):
-                        await self._name_as_documented(id, intent.names)
-                    self._node.notes.delete(_RENAMES, id)
+                    await self._finish_rename(id)
         for id in volume_names.waiting(self._node.store.view()):
             with left_work(volume=id):
                 await self._node.arrears.do(self._release, id)
@@ -255,22 +264,20 @@ class Volumes:
         await apply_size(driver, volume)
         await driver.configure_volume(on_host(volume))
 
+    async def _finish_rename(self, id: str) -> None:
+        if intent := self._node.notes.get(_RENAMES, id, _Rename):
+            with suppress(NotFound):
+                await self._name_as_documented(id, intent.names)
+            self._node.notes.delete(_RENAMES, id)
+
     async def _name_as_documented(self, id: str, names: tuple[str, str]) -> None:
         pool, volume = volume_rules.locate_own(self._node.store.view(), id, self._node.member)
         driver, right = self._pools.driver(pool), on_host(volume)
-        wrong = HostVolume(Kind.CUSTOM, names[right.name == names[0]])
-        if not await driver.has_volume(right) and await driver.has_volume(wrong):
-            await driver.rename_volume(wrong, right.name)
+        await _give_name(driver, right, HostVolume(Kind.CUSTOM, names[right.name == names[0]]))
 
     def reconciler(self) -> Reconciler:
         """Finishes volumes that a former daemon of this member was making or removing."""
-        return Reconciler(VOLUMES.name, self._ids, self._reconcile_confirmed)
-
-    async def _reconcile_confirmed(self, id: str) -> None:
-        """Old documents may show a removal that has ended, and the name may be another volume's by now."""
-        if self._left(id) and await self._node.store.barrier() is not None:
-            raise Unavailable("the cluster cannot say whether the volume is still to be removed")
-        await self.reconcile(id)
+        return Reconciler(VOLUMES.name, self._ids, self.reconcile)
 
     def _ids(self) -> Iterable[str]:
         view = self._node.store.view()
@@ -280,10 +287,18 @@ class Volumes:
         """Removes a volume that is pending by a daemon of the past, or whose removal was interrupted."""
         if left := self._left(id):
             async with self._pools.held(left[1]), self._node.locks.hold(id, "clean up"):
+                await self._confirm_left(id)
                 if found := self._left(id):  # Nobody was about to remove it.
                     pool_id, pool, volume = found
                     await self._pools.driver(pool).delete_volume(on_host(volume))
                     await self._forget(pool_id, id, f"member:{self._node.member}")
+
+    async def _confirm_left(self, id: str) -> None:
+        """Old documents may show a removal that has ended, and another member's volume may have the name by now. It is
+        for who holds the volume: the holder before may not have heard that its last change was committed."""
+        left = self._left(id)
+        if left and self._pools.driver(left[1]).is_shared and await self._node.store.barrier() is not None:
+            raise Unavailable("the cluster cannot say whether the volume is still to be removed")
 
     def _left(self, id: str) -> tuple[str, str, Volume] | None:
         """(pool's id, its name, record) of a volume of this member that is to be removed, or None."""
@@ -294,3 +309,8 @@ class Volumes:
                 is_lost = volume.phase == "pending" and volume.incarnation < self._incarnation()
                 return (pool_id, pool.name, volume) if is_lost or volume.phase == "deleting" else None
         return None
+
+
+async def _give_name(driver: Driver, right: HostVolume, wrong: HostVolume) -> None:
+    if not await driver.has_volume(right) and await driver.has_volume(wrong):
+        await driver.rename_volume(wrong, right.name)

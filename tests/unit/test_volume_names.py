@@ -76,7 +76,7 @@ class Place:
         driver.images, driver.held = self.images, self.held
         driver.mount_point.mkdir(parents=True, exist_ok=True)
         node: Any = SimpleNamespace(store=Store(log, number), log=log, member=number, notes=Notes(folder / "notes"))
-        node.locks, node.arrears = Locks(), Arrears()
+        node.locks, node.arrears, node.until_ready = Locks(), Arrears(), trio.lowlevel.checkpoint
         pools: Any = SimpleNamespace(driver=lambda name: driver, held=lambda name: nullcontext())
         return Volumes(node, pools)
 
@@ -171,3 +171,74 @@ async def test_a_member_that_is_cut_off_does_not_repeat_a_deletion(place: Place)
     with pytest.raises(Unavailable):
         await late.reconciler().reconcile(id)
     assert place.images == {"default_x": "data of x"}
+
+
+async def test_nor_does_one_that_is_cut_off_while_its_reconciler_waits_for_the_deletion(place: Place) -> None:
+    """The reconciler is woken by each deletion, and gets the volume when that has not heard of its own end."""
+    late, other = (place.two, place.one) if place.cluster.logs[1].is_leader else (place.one, place.two)
+    id, locks = await place.make(late, "x"), late._node.locks
+
+    async def reconcile() -> None:
+        with suppress(Unavailable):
+            await late.reconciler().reconcile(id)
+
+    async with trio.open_nursery() as waiting, locks.hold(id, "delete"):
+        await late._write("test", "delete", lambda draft: volume_rules.condemn(draft, draft.named(POOLS, "p"), id))
+        waiting.start_soon(reconcile)
+        await within(5, lambda: locks._locks[id].statistics().tasks_waiting > 0)
+        place.images.clear()
+        place.cluster.cut(late._node.member)
+        await other._write("test", "forget", lambda draft: volume_rules.forget(draft, "id", id))
+        await place.make(other, "x")
+    assert place.images == {"default_x": "data of x"}
+
+
+async def _fail(*arguments: object) -> None:
+    raise DriverError("rbd: timed out")
+
+
+async def test_a_volume_that_cannot_be_mounted_by_its_new_name_gets_the_old_one(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    id = await place.make(place.one, "a")
+    monkeypatch.setattr(Played, "_mount", _fail)
+    with pytest.raises(DriverError):
+        await place.one.rename("p", id, "x", "test")
+    assert place.images == {"default_a": "data of a"}
+
+
+@pytest.mark.parametrize("then", ["restart", "rename"])
+async def test_a_rename_that_cannot_be_taken_back_is_remembered(
+    place: Place, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    id = await place.make(place.one, "a")
+
+    async def fall_silent(*arguments: object) -> None:
+        monkeypatch.setattr(Played, "_all", _fail)
+        await _fail()
+
+    monkeypatch.setattr(Played, "_mount", fall_silent)
+    with pytest.raises(DriverError):
+        await place.one.rename("p", id, "x", "test")
+    monkeypatch.undo()
+    await (place.daemon(1).finish() if then == "restart" else place.one.rename("p", id, "y", "test"))
+    assert place.images == {"default_a" if then == "restart" else "default_y": "data of a"}
+    await place.make(place.two, "x")
+
+
+async def test_a_volume_that_has_left_the_member_is_not_renamed_there(place: Place) -> None:
+    """The request has waited for it meanwhile."""
+    id = await place.make(place.one, "a")
+    await place.one._write("test", "move", lambda draft: volume_rules.change_member(draft, "id", id, 2))
+    with pytest.raises(NodeError, match="has left"):
+        await place.one.rename("p", id, "x", "test")
+    assert place.images == {"default_a": "data of a"}
+
+
+async def test_a_rename_waits_for_what_the_daemon_before_has_left(place: Place) -> None:
+    """It would take the place of that one's note, or judge it by old documents."""
+    id = await place.make(place.one, "a")
+    place.one._node.until_ready = _fail  # type: ignore[method-assign]
+    with pytest.raises(DriverError):
+        await place.one.rename("p", id, "x", "test")
+    assert place.images == {"default_a": "data of a"}
