@@ -237,6 +237,7 @@ def _ensure_tunnels(kernel: IPRoute, name: str, index: int, config: Mapping[str,
             kernel.link("set", index=tunnel, mtu=mtu, ifalias=_mark(name, options))
             if "vxlan_collect_metadata" in options:
                 steering.steer(kernel, tunnel, config)
+            ports.heed_no_router(link_name)  # Frames for 01:80:c2:00:00:0e reach the host on the port itself.
             ports.join(kernel, name, link_name)
 
 
