@@ -20,6 +20,10 @@ from lxdnode.drivers.network import openvswitch, ports
 from lxdnode.drivers.runtime.configure import Nic, Own
 from lxdnode.drivers.runtime.netlink import Interface, network_namespace
 
+_POLICER = "49152"
+"""Its place among the filters of an interface: behind that of `ports.guard`, and where the kernel put it for former
+releases."""
+
 
 def exists(interface: str) -> bool:
     """Whether this host has an interface. Not by /sys: what is mounted there may show another network namespace."""
@@ -39,7 +43,7 @@ def attach(nic: Nic, pid: int) -> None:
         raise DriverError(f"Interface {nic.name} cannot be added: {error.args[-1]}") from None
     try:
         _bring_up(nic, pid)
-    except NetlinkError as error:
+    except (NetlinkError, DriverError) as error:
         with suppress(DriverError):
             detach(nic, f"/proc/{pid}/ns/net")
         raise DriverError(f"Interface {nic.name} cannot be added: {error.args[-1]}") from None
@@ -92,6 +96,7 @@ def _connect(kernel: Any, nic: Nic) -> None:
     ports.heed_no_router(nic.host_name)
     if nic.link:
         Path(f"/proc/sys/net/ipv6/conf/{nic.host_name}/disable_ipv6").write_text("1")
+        ports.guard(nic.host_name)
         ports.join(kernel, nic.link, nic.host_name, nic.vlan)
     kernel.link("set", index=index, state="up")
 
@@ -321,19 +326,20 @@ async def limit(interface: str, ingress: int, egress: int) -> None:
 
     By `tc`, whose words are those of the rule (spec/config-keys.md 6): a class of htb towards the container, a policer
     for what comes from it."""
-    for kind in ("root", "ingress"):
+    policer = ("dev", interface, "parent", "ffff:0", "protocol", "all", "pref", _POLICER)
+    for words in (("qdisc", "del", "dev", interface, "root"), ("filter", "del", *policer)):
         with suppress(DriverError):  # There is none as a rule.
-            await run("tc", "qdisc", "del", "dev", interface, kind)
+            await _tc(*words)
     try:
         if ingress:
             await _tc("qdisc", "add", "dev", interface, "root", "handle", "1:0", "htb", "default", "10")
             rate = ("htb", "rate", f"{ingress}bit")
             await _tc("class", "add", "dev", interface, "parent", "1:0", "classid", "1:10", *rate)
         if egress:
-            await _tc("qdisc", "add", "dev", interface, "handle", "ffff:0", "ingress")
+            await _tc("qdisc", "replace", "dev", interface, "handle", "ffff:0", "ingress")
             match = ("u32", "match", "u32", "0", "0")
             police = ("police", "rate", f"{egress}bit", "burst", "1024k", "mtu", "64kb", "drop")
-            await _tc("filter", "add", "dev", interface, "parent", "ffff:0", "protocol", "all", *match, *police)
+            await _tc("filter", "add", *policer, *match, *police)
     except DriverError as error:
         raise DriverError(f"Limits of {interface} cannot be set: {error}") from None
 

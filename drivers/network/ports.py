@@ -4,11 +4,13 @@ Owns the difference between the two; refuses to know whose interfaces they are. 
 milliseconds, and take pyroute2's IPRoute."""
 
 import socket
+import subprocess
 from pathlib import Path
 from typing import Any
 
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import openvswitch
-from lxdnode.drivers.runtime.configure import router_files
+from lxdnode.drivers.runtime.configure import port_guard, router_files
 
 
 def join(kernel: Any, bridge: str, port: str, vlan: int = 0) -> None:
@@ -44,3 +46,11 @@ def heed_no_router(interface: str) -> None:
     for file in map(Path, router_files(interface)):
         if file.exists():  # Else this host has no IPv6.
             file.write_text("0")
+
+
+def guard(port: str) -> None:
+    """Drops what comes from a new port and would pass its bridge by. DriverError."""
+    for command in port_guard(port):
+        done = subprocess.run(command, capture_output=True, text=True)
+        if done.returncode:
+            raise DriverError(f"tc does not take the filter of {port}: {done.stderr.strip()}")

@@ -45,6 +45,11 @@ _ROUTERS = ("ipv6/conf/{}/accept_ra", "ipv4/conf/{}/accept_redirects", "ipv4/con
 """Where the kernel is told whether it heeds routers behind an interface. A host that forwards nothing heeds those of
 IPv4 when either file says so; each other interface has its own."""
 
+_LINK_LOCAL = "6,32 0 0 0,21 0 3 25215488,40 0 0 4,37 1 0 15,6 0 0 2,6 0 0 4294967295"
+"""Six steps of classic BPF: load four bytes of a frame's target; unless they are 01:80:c2:00, go to the last step; load
+the other two; if they are over 15, go to the last step; drop; ask the next filter.
+Not every kernel has `action drop`."""
+
 _STOP_HOOK = 'echo "$LXC_TARGET" > "$0"; test "$LXC_TARGET" != reboot'
 """Notes whether the container stopped or wants a reboot, and fails for a reboot: then liblxc does not restart it
 with the old configuration but ends, and the daemon starts it with the new one. Inline, since nothing is faster."""
@@ -272,12 +277,24 @@ def _nics(nics: Iterable[Nic]) -> Iterable[str]:
 
 def _script(nic: Nic) -> str:
     """The shell command that follows when the host's end is made; that of a pair is told what
-    `ports.heed_no_router` says. Also in a bridge: frames for 01:80:c2:00:00:0e reach the host on the port itself."""
+    `ports.heed_no_router` says, and one in a bridge gets its `port_guard`. It is a single command: LXC puts `exec`
+    before it, and nothing after that would run."""
     if nic.type != "veth":
         return ""
-    script = 'for file; do ! test -e "$file" || echo 0 >"$file"; done'
-    deaf = shlex.join(["sh", "-c", script, "sh", *router_files(nic.host_name)])
-    return f"{deaf} && {nic.joining}" if nic.joining else deaf
+    deaf = 'for file; do ! test -e "$file" || echo 0 >"$file"; done'
+    guard = map(shlex.join, port_guard(nic.host_name) if nic.link else ())
+    script = " && ".join(filter(None, (deaf, *guard, nic.joining)))
+    return shlex.join(["sh", "-c", script, "sh", *router_files(nic.host_name)])
+
+
+def port_guard(port: str) -> list[list[str]]:
+    """The commands that drop what comes from a port for 01:80:c2:00:00:00 to 0f. A bridge hands that to the host on the
+    port itself, past all rules for the bridge, and learns its source. For 0e it asks no hook of nftables."""
+    program = ("bpf", "direct-action", "bytecode", _LINK_LOCAL)
+    return [
+        ["tc", "qdisc", "add", "dev", port, "ingress"],
+        ["tc", "filter", "add", "dev", port, "parent", "ffff:0", "protocol", "all", "pref", "1", *program],
+    ]
 
 
 def router_files(interface: str) -> list[str]:

@@ -1,0 +1,133 @@
+"""Root inside a container against the ports of a bridge, on which frames for 01:80:c2:00:00:0e reach the host."""
+
+import ipaddress
+import socket
+import struct
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from tests.escape.conftest import Guest
+from tests.escape.test_networks import inside
+from tests.harness.namespaces import run
+
+_PAST, _ALL = bytes.fromhex("0180c200000e"), b"\xff" * 6
+_OWN, _FOREIGN = "00:16:3e:00:00:01", "02:00:00:00:0b:ad"
+_NIC = {"type": "nic", "name": "eth0", "nictype": "bridged", "parent": "lxdbr0", "hwaddr": _OWN}
+_LISTEN = """\
+import select, socket, sys
+listener = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+listener.bind(("::", 4711))
+print(flush=True)
+sys.stdin.read()
+while select.select([listener], [], [], 0.3)[0]:
+    print(listener.recv(99).decode())
+"""
+
+
+def _total(data: bytes) -> bytes:
+    return struct.pack("!H", 0xFFFF - int.from_bytes(data + bytes(len(data) % 2)) % 0xFFFF)
+
+
+def _packet(source: str, target: str, kind: int, what: bytes) -> bytes:
+    """With the type that a frame has for it. `what` is of UDP (17) or ICMPv6 (58), and gets its checksum."""
+    ends = ipaddress.ip_address(source).packed + ipaddress.ip_address(target).packed
+    at = 6 if kind == socket.IPPROTO_UDP else 2
+    what = what[:at] + _total(ends + struct.pack("!HH", kind, len(what)) + what) + what[at + 2 :]
+    if ":" in source:
+        return struct.pack("!HIHBB", 0x86DD, 6 << 28, len(what), kind, 255) + ends + what
+    head = struct.pack("!BBHHHBB", 69, 0, 20 + len(what), 1, 0, 64, kind)
+    return b"\x08\x00" + head + _total(head + ends) + ends + what
+
+
+def _datagram(source: str, target: str, what: bytes, port: int = 4711) -> bytes:
+    return _packet(source, target, socket.IPPROTO_UDP, struct.pack("!4H", 4711, port, 8 + len(what), 0) + what)
+
+
+def _frame(target: bytes, packet: bytes, source: str = _OWN) -> bytes:
+    return target + bytes.fromhex(source.replace(":", "")) + packet
+
+
+def _send(guest: Guest, *frames: bytes) -> None:
+    script = f"import socket\nfor one in {frames}: socket.socket(17, socket.SOCK_RAW).sendto(one, ('eth0', 0))"
+    run(*inside(guest), script)
+
+
+def _enter(guest: Guest) -> list[str]:
+    assert guest.server.host is not None
+    return guest.server.host.enter
+
+
+def _addresses(guest: Guest) -> tuple[str, str]:
+    """One in the container's network, and the host's there."""
+    bridge = ipaddress.ip_interface(guest.server.get("/1.0/networks/lxdbr0")["config"]["ipv4.address"])
+    return str(bridge.ip + 7), str(bridge.ip)
+
+
+def _heard(guest: Guest, *frames: bytes) -> list[str]:
+    """What a service of the host gets of some frames."""
+    command = [*_enter(guest), "/usr/bin/python3", "-c", _LISTEN]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as service:
+        assert service.stdout is not None
+        service.stdout.readline()
+        _send(guest, *frames)
+        return service.communicate()[0].split()
+
+
+@contextmanager
+def _closed(guest: Guest) -> Iterator[None]:
+    """An administrator keeps the containers from the service."""
+    chain = 'chain input { type filter hook input priority 0; iifname "lxdbr0" udp dport 4711 drop; }'
+    run(*_enter(guest), "nft", f"table inet own {{ {chain}; }}")
+    try:
+        yield
+    finally:
+        run(*_enter(guest), "nft", "delete table inet own")
+
+
+@pytest.mark.parametrize("moment", ["from the start", "plugged", "after a limit"])
+def test_no_container_passes_the_rules_that_the_host_has_for_its_bridge(guest: Guest, moment: str) -> None:
+    guest.plug(eth0=_NIC if moment == "from the start" else {"type": "none"})
+    guest.power("start")
+    guest.plug(eth0=_NIC)
+    if moment == "after a limit":
+        for limit in ({"limits.ingress": "10Mbit"}, {}):
+            guest.plug(eth0=_NIC | limit)
+    four = _datagram(*_addresses(guest), b"four")
+    packets = [four, b"\x81\0\0\0" * 2 + four, _datagram("fe80::bad", "ff02::1", b"six")]
+    packets.append(_datagram("0.0.0.0", "255.255.255.255", b"nobody"))
+    assert _heard(guest, _frame(_ALL, four)) == ["four"]
+    with _closed(guest):
+        assert _heard(guest, *(_frame(target, one) for one in packets for target in (_ALL, _PAST))) == []
+
+
+def test_no_frame_with_a_foreign_address_passes_the_filter(guest: Guest) -> None:
+    guest.plug(eth0=_NIC | {"security.mac_filtering": "true"})
+    guest.power("start")
+    own, foreign = (_datagram("0.0.0.0", "255.255.255.255", word) for word in (b"own", b"foreign"))
+    heard = _heard(guest, _frame(_ALL, own), _frame(_ALL, foreign, _FOREIGN), _frame(_PAST, foreign, _FOREIGN))
+    assert (heard, _FOREIGN in run(*_enter(guest), "bridge", "fdb")) == (["own"], False)
+
+
+@pytest.fixture
+def tunnel(guest: Guest) -> Iterator[None]:
+    """Another network, in which the container is not, has one."""
+    keys = {"protocol": "vxlan", "local": "192.0.2.1", "remote": "192.0.2.2", "id": "7", "port": "8472"}
+    config = {"ipv4.address": "none", "ipv6.address": "none"} | {f"tunnel.t.{key}": one for key, one in keys.items()}
+    guest.server.post("/1.0/networks", {"name": "far", "config": config})
+    yield
+    guest.server.lxc("network", "delete", "far")
+
+
+@pytest.mark.usefixtures("tunnel")
+def test_no_container_is_the_router_of_the_host_by_a_tunnel(guest: Guest) -> None:
+    guest.plug(eth0=_NIC)
+    guest.power("start")
+    advertisement = _packet(
+        "fe80::bad", "ff02::1", socket.IPPROTO_ICMPV6, bytes([134, 0, 0, 0, 64, 8, 7, 8, *bytes(8)])
+    )
+    wrapped = struct.pack("!II", 8 << 24, 7 << 8) + _frame(_PAST, advertisement, _FOREIGN)
+    _send(guest, _frame(_ALL, _datagram(*_addresses(guest), wrapped, 8472)))
+    assert run(*_enter(guest), "ip", "-6", "route", "show", "default") == ""
