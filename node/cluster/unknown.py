@@ -15,6 +15,7 @@ from lxdnode.drivers.storage.base import DIRECTORIES, Kind, Volume
 from lxdnode.node.cluster import former
 from lxdnode.node.cluster.former import Former
 from lxdnode.node.cluster.nouns import Nouns
+from lxdnode.node.containers import names as container_names
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.backups import tarballs
 from lxdnode.node.containers.backups.format import Saved
@@ -25,11 +26,11 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.members.rules import name_of
 from lxdnode.node.node import Node
 from lxdnode.node.profiles.records import KIND as PROFILE
-from lxdnode.node.storage import volume_rules
+from lxdnode.node.storage import volume_names, volume_rules
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, VolumeSnapshot
 from lxdnode.node.storage.records import Volume as Custom
 from lxdnode.node.storage.snapshot_rules import check_free
-from lxdnode.node.store.documents import Draft
+from lxdnode.node.store.documents import Draft, View
 
 
 class Item(msgspec.Struct):
@@ -117,7 +118,10 @@ class Unknown:
             if self._node.locks.is_any_object_held:
                 # A volume that is renamed bears a name of which no document speaks yet.
                 raise NodeError("Containers or volumes of this member are being changed: try again when that is done")
-            yield [found for found in await self._found() if found.name in names]
+            chosen = [found for found in await self._found() if found.name in names]
+            for found in chosen:
+                _check_unpromised(self._node.store.view(), found)
+            yield chosen
 
     async def _delete(self, found: _Found) -> None:
         """Removes the data, and the link that led to them: a container of that name may be on another pool."""
@@ -183,6 +187,13 @@ class Unknown:
         if id is None or record is None or (record.member, record.pool) != (self._node.member, found.pool):
             raise NodeError(f"there is no container {name} on this pool")
         return id
+
+
+def _check_unpromised(view: View, found: _Found) -> None:
+    """NodeError for data that may be those of a rename: another member's in a shared pool, or one that was left."""
+    name, is_custom = found.volume.name.partition("/")[0], found.volume.kind is Kind.CUSTOM
+    if volume_names.is_promised(view, name) if is_custom else container_names.is_promised(view, name):
+        raise NodeError(f"{found.name} may belong to a rename or move that has not ended: its member finishes that")
 
 
 def _check_name(draft: Draft, found: _Found) -> None:

@@ -17,6 +17,11 @@ def bearer(view: View, name: str) -> str | None:
     return view.find(KIND, name) or view.find(_PROMISED, name)
 
 
+def is_promised(view: View, name: str) -> bool:
+    """Whether a container is about to get a name."""
+    return view.find(_PROMISED, name) is not None
+
+
 def check_free(view: View, name: str, id: str = "") -> None:
     """AlreadyExists when a container bears the name, or it is promised to another one than that with the `id`."""
     if view.find(KIND, name) is not None:

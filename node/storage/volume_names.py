@@ -46,6 +46,11 @@ def release(draft: Draft, pool_id: str, id: str) -> None:
         draft.unname(_WAITING, id)
 
 
+def is_promised(view: View, name: str) -> bool:
+    """Whether a volume is about to lie under a name, as its pool has it."""
+    return any(name in (one.id, PREFIX + one.id) for _id, one in view.all(NAMES, names_group(_WAITING)))
+
+
 def waiting(view: View) -> set[str]:
     """The ids of the volumes to which a name is promised."""
     return set(view.documents(NAMES.name, names_group(_WAITING)))

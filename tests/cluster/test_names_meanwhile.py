@@ -125,3 +125,12 @@ def test_no_other_member_gets_the_name_until_the_rename_has_ended(three: Cluster
         three[2].post("/1.0/containers/stays", {"name": "y"})
     make(three[1], "y")
     assert marks(three[2]) == ["stays"]
+
+
+def test_data_under_a_name_that_is_promised_are_not_forgotten(three: Cluster, held: Held) -> None:
+    """On Ceph all members see those of a rename. A directory on another member stands for them."""
+    held("rename", "/1.0/containers/stays", {"name": "x"})
+    (data := three[1].mounted / "storage-pools/fast/containers/x").mkdir(parents=True)
+    with pytest.raises(ApiError, match="may belong to a rename"):
+        three[1].post("/internal/unknown/forget", {"names": ["fast/containers/x"]})
+    assert data.exists()
