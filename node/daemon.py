@@ -202,11 +202,12 @@ class _Daemon:
             recorded = trio.Event()
             await nursery.start(self._record_start, parts.node, recorded)
             sessions.follow()
-            for noun in (parts.storage, parts.networks, parts.images):
+            for noun in (parts.storage, parts.networks):
                 await noun.start()
             nursery.start_soon(memory.collect)
             serve_guest = partial(devlxd.serve, parts.node, parts.images)
             await nursery.start(parts.containers.run, recorded, serve_guest)
+            await parts.images.finish()
             parts.node.ready.set()
 
     async def _record_start(

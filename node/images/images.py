@@ -51,8 +51,9 @@ class Images:
         self._fetching: dict[str, trio.Event] = {}
         sweep(self.directory)
 
-    async def start(self) -> None:
-        """Removes files that a daemon of before has named, and fell before it could say so."""
+    async def finish(self) -> None:
+        """Removes files that a daemon of before has named, and fell before it could say so. Needs all documents:
+        who starts alone does not know how much of its log is committed."""
         for fingerprint, _intent in list(self._node.notes.all(_INTENTS, Intent)):
             async with self.lock(fingerprint, "clean"):
                 if self.here(fingerprint) is None:
