@@ -119,6 +119,8 @@ class Data:
         if (wanted["devices"], wanted["profiles"]) == (found.container.devices, found.profiles):
             yield
             return
+        if self.is_half_renamed(found.id):  # It has one note.
+            raise NodeError("A rename of the container was broken off: start or rename it, which takes that back")
         self._node.notes.put(VOLUMES, found.id, VolumeWork("resize", found.container.pool, found.name))
         try:
             yield
@@ -196,6 +198,17 @@ class Data:
             await self._storage.snapshots.rename(pool, (old, snapshot), (new, snapshot))
         await trio.to_thread.run_sync(self._runner.rename, old, new)
 
+    def is_half_renamed(self, id: str) -> bool:
+        """Whether a rename has its note."""
+        intent = self._node.notes.get(VOLUMES, id, VolumeWork)
+        return intent is not None and intent.work == "rename"
+
+    async def finish_rename(self, id: str) -> None:
+        """Has volumes and logs bear the name that the document says. The note of a rename stays until they do."""
+        if (intent := self._node.notes.get(VOLUMES, id, VolumeWork)) and intent.work == "rename":
+            await self._finish_intent(id, intent, self._node.store.view().get(CONTAINERS, id))
+            self.forget_intent(id)
+
     async def finish(self) -> list[str]:
         """Undoes creations and finishes renames, deletions and new sizes that a daemon of before did not end; returns
         the ids of the containers whose documents are to go."""
@@ -209,27 +222,31 @@ class Data:
         for id, container in mine:
             if container.phase == "deleting":
                 with left_work(container=id):
-                    await self.remove_all(id, container)
-                    gone.append(id)
+                    async with self._node.locks.hold(id, "delete"):
+                        if self._node.store.view().get(CONTAINERS, id):  # Else a client has, and the name is free.
+                            await self.remove_all(id, container)
+                            gone.append(id)
         return gone
 
     async def _finish_intent(self, id: str, intent: VolumeWork, container: Container | None) -> None:
         if intent.work == "rename" and container is not None and container.pool == intent.pool:
             wrong = intent.new if container.name == intent.name else intent.name
-            self._check_unclaimed(id, intent.pool, wrong)
-            await self.rename(id, intent.pool, wrong, container.name)
+            if not self._is_claimed(id, intent.pool, wrong):
+                await self._storage.name_back(intent.pool, wrong, container.name, self.snapshots(id))
+                await trio.to_thread.run_sync(self._runner.rename, wrong, container.name)
         elif intent.work == "create" and (container is None or container.phase == "pending"):
             await self._remove_unless_named(id, intent)
         elif intent.work == "resize" and container is not None:
             await self.limit(expand(self._node.store.view(), id))
 
-    def _check_unclaimed(self, id: str, pool: str, name: str) -> None:
-        """NodeError when the volume of a name may be another container's: what failed is tried again much later."""
+    def _is_claimed(self, id: str, pool: str, name: str) -> bool:
+        """Whether the volume of a name may be another container's: the old one is free once a rename is committed."""
         view = self._node.store.view()
         other = names.bearer(view, name)
         bearer = view.get(CONTAINERS, other) if other and other != id else None
-        if bearer and bearer.pool == pool and (bearer.member == self._node.member or self._storage.shared.has(pool)):
-            raise NodeError(f"The name {name} is that of another container by now: its volume is not renamed")
+        if bearer is None or bearer.pool != pool:
+            return False
+        return bearer.member == self._node.member or self._storage.shared.has(pool)
 
     async def _remove_unless_named(self, id: str, intent: VolumeWork) -> None:
         """Removes what a creation began, unless the name has gone to another container meanwhile."""

@@ -139,6 +139,7 @@ class Lifecycle:
 
     async def rename(self, id: str, new: str, author: str) -> None:
         """Gives a stopped container another name, its volume and logs along."""
+        await self._node.until_ready()
         async with self.exclusive(id, "rename"):
             await self.renames.rename(self._get(id), new, author)
 
@@ -382,4 +383,5 @@ class Lifecycle:
         if self._get(id).container.phase == "moving":
             raise NodeError("Container is busy running a move operation")
         async with self._node.locks.hold(id, what):
+            await self.renames.take_back(id)
             yield

@@ -53,13 +53,19 @@ class Renames:
         await write(partial(names.promise, id=id, name=new), undo=Undo())  # The client waits for the outcome.
         check_name_unused(self._node.notes, id, pool, new)
         async with Undo() as undo:
-            undo.add("remove the intent", self._data.forget_intent, id)
-            undo.add(f"name the volume {old} again", self._data.rename, id, pool, new, old)
+            undo.add(f"name the volume {old} again", self._data.finish_rename, id)
             await self._data.rename(id, pool, old, new)
             renamed = replace(found, container=msgspec.structs.replace(found.container, name=new))
             async with self._runner.maas.changing(found, renamed):
                 await write(partial(rules.rename, id=id, new=new), undo=undo)
         self._data.forget_intent(id)
+
+    async def take_back(self, id: str) -> None:
+        """Ends a rename that could not be taken back when it failed; for who holds the container."""
+        if self._node.ready.is_set() and self._runner.live(id) is None and self._data.is_half_renamed(id):
+            await self._data.finish_rename(id)
+            with suppress(Unavailable):
+                await self._node.arrears.do(self._release, id)
 
     async def finish(self) -> None:
         """Frees the names of renames that a daemon of before has begun, once their volumes are as they were."""
@@ -68,11 +74,12 @@ class Renames:
                 await self._node.arrears.do(self._release, id)
 
     async def _release(self, id: str) -> None:
-        """Leaves the name of a move, and that of a later rename."""
+        """Leaves the name of a move, that of a later rename, and one that volumes may still bear."""
 
         def release(draft: Draft) -> None:
             found = draft.get(CONTAINERS, id)
-            if found and found.member == self._node.member and found.phase != "moving" and id not in self._begun:
+            is_needed = id in self._begun or self._data.is_half_renamed(id)
+            if found and found.member == self._node.member and found.phase != "moving" and not is_needed:
                 names.release(draft, id)
 
         await self._node.store.transact(release, author=f"member:{self._node.member}", request="free a name")

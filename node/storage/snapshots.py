@@ -10,6 +10,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Kind, Still, Volume
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.node import Node
+from lxdnode.node.storage.halfway import give_name
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.strangers import Fill, Look, admit
 
@@ -84,6 +85,12 @@ class Snapshots:
             await driver.rename_volume(_volume(*old), "/".join(new))
         self.link(pool, old[0])
         self.link(pool, new[0])
+
+    async def name_back(self, pool: str, wrong: tuple[str, str], right: tuple[str, str]) -> None:
+        """Ends a `rename` that was broken off, whichever way it went."""
+        await give_name(self._pools.driver(pool), _volume(*right), _volume(*wrong))
+        self.link(pool, wrong[0])
+        self.link(pool, right[0])
 
     def link(self, pool: str, container: str) -> None:
         """D/snapshots/CT leads to the volumes of the snapshots, while there are any (spec/storage.md 4)."""

@@ -25,6 +25,7 @@ from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.storage import volume_rules
 from lxdnode.node.storage.fullness import Fullness
+from lxdnode.node.storage.halfway import give_name
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import KIND, POOLS, VOLUMES, Pool, on_host
 from lxdnode.node.storage.shared import Shared
@@ -276,6 +277,14 @@ class Storage(Pools):
             await driver.rename_volume(Volume(Kind.CONTAINER, name), new)
         self.unlink(name)
         self.link(new, driver.path(Volume(Kind.CONTAINER, new)))
+
+    async def name_back(self, pool: str, wrong: str, right: str, snapshots: Iterable[str]) -> None:
+        """Ends the rename of a container's volumes that was broken off, whichever way it went."""
+        await give_name(self.driver(pool), Volume(Kind.CONTAINER, right), Volume(Kind.CONTAINER, wrong))
+        self.unlink(wrong)
+        self.link(right, self.container_path(pool, right))
+        for snapshot in snapshots:
+            await self.snapshots.name_back(pool, (wrong, snapshot), (right, snapshot))
 
     async def usage(self, container: Container) -> int | None:
         """Bytes that the root volume of a container takes, where the driver of its pool can tell."""

@@ -18,6 +18,7 @@ from lxdnode.node.members.rules import find_member
 from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.storage import volume_names, volume_rules
+from lxdnode.node.storage.halfway import give_name
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import POOLS, VOLUMES, Volume, names_of, on_host
 from lxdnode.node.storage.sizes import apply_size
@@ -171,7 +172,7 @@ class Volumes:
 
     async def _name_back(self, id: str, driver: Driver, before: HostVolume, after: HostVolume) -> None:
         """A driver may fail when the data have the new name. Note and promise stay unless they have the old one."""
-        await _give_name(driver, before, after)
+        await give_name(driver, before, after)
         self._node.notes.delete(_RENAMES, id)
 
     async def _release(self, id: str) -> None:
@@ -273,7 +274,7 @@ class Volumes:
     async def _name_as_documented(self, id: str, names: tuple[str, str]) -> None:
         pool, volume = volume_rules.locate_own(self._node.store.view(), id, self._node.member)
         driver, right = self._pools.driver(pool), on_host(volume)
-        await _give_name(driver, right, HostVolume(Kind.CUSTOM, names[right.name == names[0]]))
+        await give_name(driver, right, HostVolume(Kind.CUSTOM, names[right.name == names[0]]))
 
     def reconciler(self) -> Reconciler:
         """Finishes volumes that a former daemon of this member was making or removing."""
@@ -309,8 +310,3 @@ class Volumes:
                 is_lost = volume.phase == "pending" and volume.incarnation < self._incarnation()
                 return (pool_id, pool.name, volume) if is_lost or volume.phase == "deleting" else None
         return None
-
-
-async def _give_name(driver: Driver, right: HostVolume, wrong: HostVolume) -> None:
-    if not await driver.has_volume(right) and await driver.has_volume(wrong):
-        await driver.rename_volume(wrong, right.name)

@@ -89,13 +89,15 @@ class Snapshots:
 
     async def rename(self, container: str, name: str, new: str, author: str) -> None:
         """Gives a snapshot another name."""
+        await self._node.until_ready()
         async with self._node.locks.hold(container, "rename a snapshot"), Undo() as undo:
+            await self._containers.renames.take_back(container)
             owner, id = self._owner(container), self._find(container, name)
             snapshot_rules.rename(Draft(self._node.log.state), container, id, new)  # For its refusals.
+            await self._finish_rename(id)
             self._node.notes.put(SNAPSHOTS, id, SnapshotWork("rename", container, (name, new)))
-            undo.add("remove the intent", self._forget_intent, id)
-            undo.add(f"name it {name} again", self._rename_volume, owner, new, name)
-            await self._rename_volume(owner, name, new)
+            undo.add(f"name it {name} again", self._finish_rename, id)
+            await self._volumes.rename(owner.pool, (owner.name, name), (owner.name, new))
             await self._node.store.transact(
                 lambda draft: snapshot_rules.rename(draft, container, id, new),
                 author=author,
@@ -104,8 +106,11 @@ class Snapshots:
             )
         self._forget_intent(id)
 
-    async def _rename_volume(self, owner: Container, old: str, new: str) -> None:
-        await self._volumes.rename(owner.pool, (owner.name, old), (owner.name, new))
+    async def _finish_rename(self, id: str) -> None:
+        """Has a volume bear the name that its document says. The note of a rename stays until it does."""
+        if (intent := self._node.notes.get(SNAPSHOTS, id, SnapshotWork)) and intent.work == "rename":
+            await self._finish_intent(id, intent)
+            self._forget_intent(id)
 
     async def delete(self, container: str, name: str, author: str) -> None:
         """Removes a snapshot."""
@@ -139,6 +144,7 @@ class Snapshots:
             rules.restore_snapshot(Draft(self._node.log.state), container, id, self._containers.host)
             self._lost_by(container, owner, id)  # For its refusal.
             self._node.store.check_quorum()
+            await self._finish_rename(id)
             runs = self._containers.runner.live(container) is not None
             intent = SnapshotWork("start", container, runs=runs or stateful, stateful=stateful)
             try:
@@ -223,7 +229,9 @@ class Snapshots:
             return
         if intent.work == "rename":
             old, new = intent.names
-            await self._rename_volume(owner, new if snapshot.name == old else old, snapshot.name)
+            wrong = new if snapshot.name == old else old
+            if all(one.name != wrong for _, one in snapshot_rules.all_of(self._node.store.view(), intent.container)):
+                await self._volumes.name_back(owner.pool, (owner.name, wrong), (owner.name, snapshot.name))
             return
         author = f"member:{self._node.member}"
         if intent.work == "restore":

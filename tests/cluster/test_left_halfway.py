@@ -1,0 +1,171 @@
+"""Work that a failing driver or a dead daemon has left halfway meets the next request, or old documents."""
+
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import contextmanager, suppress
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import three_running
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
+
+pytestmark = pytest.mark.slow
+
+_PLAYED = """
+import os, pathlib, trio
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.dir import driver
+from lxdnode.node import cli
+from lxdnode.node.containers.data import Data
+from lxdnode.node.images.images import Images
+from lxdnode.node.storage.storage import Storage
+def flag_of(step):
+    return pathlib.Path(os.environ["LXD_DIR"] + "." + step)
+def lasting(step, work):
+    async def held(*arguments):
+        flag = flag_of(step)
+        if flag.exists() and not flag.read_text():
+            flag.write_text("held")
+            while flag.exists():
+                await trio.sleep(0.02)
+        return await work(*arguments)
+    return held
+def silent(work):
+    async def failing(*arguments):
+        flag = flag_of("silent")
+        if not flag.exists() or not flag.read_text():
+            await work(*arguments)
+        if flag.exists():
+            flag.write_text("one was renamed")
+            raise DriverError("timed out")
+    return failing
+driver.Dir.rename_volume = silent(driver.Dir.rename_volume)
+driver.Dir._leave = lasting("renamed", driver.Dir._leave)
+Storage.finish = lasting("finish", Storage.finish)
+Data.remove_all = lasting("remove", Data.remove_all)
+Images._write = lasting("image", Images._write)
+cli.main()
+"""
+
+
+@pytest.fixture(scope="module")
+def three(directory: Path) -> Iterator[Cluster]:
+    yield from three_running(_PLAYED, directory, "h")
+
+
+@contextmanager
+def at(member: Daemon, step: str) -> Iterator[Path]:
+    """The step lasts, or fails, during the block. The file has words once it was reached."""
+    (flag := Path(f"{member.directory}.{step}")).touch()
+    try:
+        yield flag
+    finally:
+        flag.unlink()
+
+
+def mark(member: Daemon, name: str) -> Path:
+    return member.mounted / "storage-pools/default" / ("snapshots" if "/" in name else "containers") / name / "mark"
+
+
+def make(member: Daemon, name: str) -> None:
+    """With the snapshot `s`."""
+    member.post(f"/1.0/containers?target={member.name}", {"name": name, "source": {"type": "none"}})
+    mark(member, name).write_text(name)
+    member.post(f"/1.0/containers/{name}/snapshots", {"name": "s"})
+
+
+def restart(member: Daemon) -> None:
+    member.kill()
+    member.start().wait_ready()
+
+
+def die_at(member: Daemon, step: str, method: str, path: str, body: object = None) -> None:
+    with ThreadPoolExecutor() as pool, at(member, step) as flag:
+        pool.submit(member.ask, method, path, body)
+        within(20, f"it has come to {step}", flag.read_text)
+        member.kill()
+
+
+@pytest.mark.parametrize("then", ["restart", "rename", "update"])
+def test_a_rename_that_cannot_be_taken_back_is_remembered(three: Cluster, then: str) -> None:
+    make(member := three[2], name := f"a-{then}")
+    with at(member, "silent"), pytest.raises(ApiError, match="timed out"):
+        member.post(f"/1.0/containers/{name}", {"name": f"b-{then}"})
+    if then == "update":
+        with pytest.raises(ApiError, match="rename"):
+            member.patch(f"/1.0/containers/{name}", {"devices": {"x": {"type": "none"}}})
+    if then == "restart":
+        restart(member)
+    else:
+        member.post(f"/1.0/containers/{name}", {"name": (name := f"c-{then}")})
+    assert mark(member, name).exists()
+    assert mark(member, f"{name}/s").exists()
+    make(three[1], f"b-{then}")
+
+
+@pytest.mark.parametrize("then", ["restart", "rename"])
+def test_so_is_that_of_a_snapshot(three: Cluster, then: str) -> None:
+    make(member := three[2], name := f"d-{then}")
+    with at(member, "silent"), pytest.raises(ApiError, match="timed out"):
+        member.post(f"/1.0/containers/{name}/snapshots/s", {"name": "t"})
+    if then == "restart":
+        restart(member)
+    else:
+        member.post(f"/1.0/containers/{name}/snapshots/s", {"name": "u"})
+    assert mark(member, f"{name}/{'s' if then == 'restart' else 'u'}").exists()
+
+
+def test_a_rename_waits_for_what_the_daemon_before_has_left(three: Cluster) -> None:
+    make(member := three[2], "e")
+    die_at(member, "renamed", "POST", "/1.0/containers/e", {"name": "f"})
+    with ThreadPoolExecutor() as pool, at(member, "finish") as flag:
+        member.start()
+        within(20, "it finishes what was left", flag.read_text)
+        wait([asked := pool.submit(member.post, "/1.0/containers/e", {"name": "g"})], timeout=2)
+    asked.result()
+    assert mark(member.wait_ready(), "g").exists()
+
+
+def test_a_deletion_that_was_left_removes_nothing_of_who_has_the_name_by_then(three: Cluster) -> None:
+    """The client repeats it, and gives the name to another container, while the daemon has not come to it."""
+    for name in ("old", "new"):
+        make(member := three[2], name)
+    die_at(member, "remove", "DELETE", "/1.0/containers/old")
+
+    def replace() -> None:
+        with suppress(ApiError):
+            member.delete("/1.0/containers/old")
+            member.post("/1.0/containers/new", {"name": "old"})
+
+    with ThreadPoolExecutor() as pool, at(member, "remove") as flag:
+        member.start()
+        within(20, "it finishes what was left", flag.read_text)
+        wait([pool.submit(replace)], timeout=3)
+    member.wait_ready()
+    assert [path.read_text() for name in ("old", "new") if (path := mark(member, name)).exists()] == ["new"]
+
+
+def test_old_documents_remove_no_image(three: Cluster, image: bytes) -> None:
+    """A member that starts alone does not know what is committed of its log. So it is after a power cut."""
+    leader, fingerprint = three.leader(), sha256(image).hexdigest()
+    others = [member for member in three.members if member is not leader]
+    with ThreadPoolExecutor() as pool:
+        with at(leader, "image") as flag:
+            asked = pool.submit(leader.ask, "POST", "/1.0/images", image)
+            within(20, "the files have their names", flag.read_text)
+            for member in others:
+                member.signal(signal.SIGSTOP)
+        wait([asked], timeout=2)
+        for member in three.members:
+            member.kill()
+    with at(leader, "finish") as flag:
+        leader.start().wait_ready_without_quorum()
+        within(20, "it has gone on alone", lambda: "this start is not recorded yet" in leader.output())
+        others[0].start()
+        within(20, "it finishes what was left", flag.read_text)
+    others[1].start()
+    assert leader.wait_ready().get("/1.0/images") == [f"/1.0/images/{fingerprint}"]
+    assert list(leader.directory.glob(f"images/{fingerprint}*"))
