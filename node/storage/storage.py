@@ -142,7 +142,7 @@ class Storage(Pools):
         """Volumes on this host, with their pools, that no document speaks of: absence of a document is never a reason
         to delete data."""
         found: list[tuple[str, Volume]] = []
-        for pool_id, pool in view.all(POOLS):
+        for pool_id, pool in _staying(view):
             if pool.part(self._node.member).state != "created":
                 continue
             mine = self._known(view, pool_id, pool)
@@ -172,7 +172,7 @@ class Storage(Pools):
     async def find_unknown(self, view: View) -> list[tuple[str, Volume]]:
         """As `unknown`, with those in shared pools that no member has in use."""
         found = self.unknown(view)
-        for pool_id, pool in view.all(POOLS):
+        for pool_id, pool in _staying(view):
             known = self._known(view, pool_id, pool) | {volume for name, volume in found if name == pool.name}
             found += [(pool.name, volume) for volume in await self.shared.volumes(pool) if volume not in known]
         return found
@@ -305,3 +305,8 @@ class Storage(Pools):
     async def make_ready(self, pool: str, name: str) -> None:
         """Has the volume of a container that is about to start ready, where that was not so."""
         await self.driver(pool).make_ready(Volume(Kind.CONTAINER, name))
+
+
+def _staying(view: View) -> list[tuple[str, Pool]]:
+    """The pools that are not being removed: the name of such a one is free, or another's."""
+    return [(id, pool) for id, pool in view.all(POOLS) if pool.phase != "deleting"]

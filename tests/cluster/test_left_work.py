@@ -134,3 +134,20 @@ def test_nothing_is_made_of_a_container_whose_shift_has_failed(dead: Daemon) -> 
     ):
         with pytest.raises(ApiError, match="are half changed"):
             dead.post(f"/1.0/{path}", body)
+
+
+def test_a_pool_that_is_still_being_removed_keeps_no_other_from_going(dead: Daemon) -> None:
+    """The search for unknown data asked for it by its name, which is free by then. The status failed too."""
+    dead.start().wait_ready()
+    for name in ("slow", "other"):
+        for member in ("?target=m1", ""):
+            dead.post(f"/1.0/storage-pools{member}", {"name": name, "driver": "dir"})
+    stubborn = dead.directory / "storage-pools/slow"
+    subprocess.run(["chattr", "+i", stubborn], check=True)
+    try:
+        with pytest.raises(ApiError, match="not permitted"):
+            dead.delete("/1.0/storage-pools/slow")
+        dead.delete("/1.0/storage-pools/other")
+        assert dead.get("/internal/cluster/status")["unknown"] == dead.get("/internal/unknown") == []
+    finally:
+        subprocess.run(["chattr", "-i", stubborn], check=True)
