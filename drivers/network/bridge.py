@@ -43,17 +43,18 @@ def ensure(name: str, config: Mapping[str, str]) -> bool:
         hwaddr = config.get("bridge.hwaddr") or _hwaddr(kernel, name)
         before = _find_right(kernel, name, config)
         index = before or _create(kernel, name, config)
-        if is_set(config, "ipv6.address") or not config.get("bridge.external_interfaces"):
-            ports.heed_no_router(name)
-        if is_set(config, "ipv6.address"):
-            _prepare_ipv6(name)
         mtu = default_mtu(config)
         # The MAC is set even to the one that it has: a bridge whose MAC was never set takes that of its ports. One of
         # another driver hands it on, as containers remember it.
         hwaddr = hwaddr or _hwaddr(kernel, name)
         if is_switch(config):
             openvswitch.pin(name, mtu, hwaddr)
-        kernel.link("set", index=index, mtu=mtu, address=hwaddr, state="up")
+        kernel.link("set", index=index, mtu=mtu, address=hwaddr)  # First: below 1280 it has no settings for IPv6.
+        if is_set(config, "ipv6.address") or not config.get("bridge.external_interfaces"):
+            ports.heed_no_router(name)
+        if is_set(config, "ipv6.address"):
+            _prepare_ipv6(name)
+        kernel.link("set", index=index, state="up")
         _ensure_tunnels(kernel, name, index, config, mtu)
         _ensure_ports(kernel, name, config)
         for version in _FAMILIES:

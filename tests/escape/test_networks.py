@@ -97,3 +97,20 @@ def test_no_container_sends_what_the_host_has_for_others_elsewhere(
         run(*inside(guest)[:-2], "ip", "neighbour", "add", "192.0.2.1", "lladdr", "01:80:c2:00:00:0e", "dev", "eth0")
     run(*inside(guest), _REDIRECT)
     assert "via 192.0.2.254" in run(*quiet, "ip", "route", "get", "198.51.100.1")
+
+
+def test_no_container_is_the_router_of_the_host_in_a_network_whose_mtu_has_grown(guest: Guest) -> None:
+    """Below 1280 an interface has no settings for IPv6, and it gets the host's defaults when it grows."""
+    assert guest.server.host is not None
+    config = {"ipv4.address": "none", "ipv6.address": "none", "bridge.mtu": "1200"}
+    guest.server.post("/1.0/networks", {"name": "small", "config": config})
+    try:
+        guest.server.lxc("network", "unset", "small", "bridge.mtu")
+        guest.plug(eth0={"type": "nic", "name": "eth0", "network": "small"})
+        guest.power("start")
+        assert guest.run("ip link set eth0 up; sleep 3")[0] == 0  # Its own address takes a moment.
+        run(*inside(guest), _ADVERTISE)
+        assert run(*guest.server.host.enter, "ip", "-6", "route", "show", "default") == ""
+    finally:
+        guest.plug(eth0={"type": "none"})
+        guest.server.lxc("network", "delete", "small")
