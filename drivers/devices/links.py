@@ -95,7 +95,6 @@ def _connect(kernel: Any, nic: Nic) -> None:
     index = socket.if_nametoindex(nic.host_name)
     ports.heed_no_router(nic.host_name)
     if nic.link:
-        Path(f"/proc/sys/net/ipv6/conf/{nic.host_name}/disable_ipv6").write_text("1")
         ports.guard(nic.host_name)
         ports.join(kernel, nic.link, nic.host_name, nic.vlan)
     kernel.link("set", index=index, state="up")
@@ -123,6 +122,7 @@ def find_alone(nics: Iterable[Nic], interfaces: Mapping[str, Interface]) -> list
 def rejoin(nic: Nic) -> None:
     """Puts the host's end of a veth pair into its bridge, when that was made anew. DriverError."""
     try:
+        ports.guard(nic.host_name)  # Its former bridge may have been one of Open vSwitch.
         with _kernel() as kernel:
             ports.join(kernel, nic.link, nic.host_name, nic.vlan)
     except (NetlinkError, OSError) as error:

@@ -10,7 +10,7 @@ from typing import Any
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import openvswitch
-from lxdnode.drivers.runtime.configure import port_guard, router_files
+from lxdnode.drivers.runtime.configure import port_files, port_guard, router_files
 
 
 def join(kernel: Any, bridge: str, port: str, vlan: int = 0) -> None:
@@ -49,7 +49,9 @@ def heed_no_router(interface: str) -> None:
 
 
 def guard(port: str) -> None:
-    """Drops what comes from a new port and would pass its bridge by. DriverError."""
+    """Drops what comes from a port and would pass its bridge by. DriverError."""
+    for file in filter(Path.exists, map(Path, port_files(port))):
+        file.write_text("1")
     for command in port_guard(port):
         done = subprocess.run(command, capture_output=True, text=True)
         if done.returncode:

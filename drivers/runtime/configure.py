@@ -45,6 +45,9 @@ _ROUTERS = ("ipv6/conf/{}/accept_ra", "ipv4/conf/{}/accept_redirects", "ipv4/con
 """Where the kernel is told whether it heeds routers behind an interface. A host that forwards nothing heeds those of
 IPv4 when either file says so; each other interface has its own."""
 
+_SHUT = ("ipv6/conf/{}/disable_ipv6", "ipv4/conf/{}/rp_filter")
+"""Where the kernel is told to take no packets on an interface that has no address, but those from 0.0.0.0 to all."""
+
 _LINK_LOCAL = "6,32 0 0 0,21 0 3 25215488,40 0 0 4,37 1 0 15,6 0 0 2,6 0 0 4294967295"
 """Six steps of classic BPF: load four bytes of a frame's target; unless they are 01:80:c2:00, go to the last step; load
 the other two; if they are over 15, go to the last step; drop; ask the next filter.
@@ -277,23 +280,34 @@ def _nics(nics: Iterable[Nic]) -> Iterable[str]:
 
 def _script(nic: Nic) -> str:
     """The shell command that follows when the host's end is made; that of a pair is told what
-    `ports.heed_no_router` says, and one in a bridge gets its `port_guard`. It is a single command: LXC puts `exec`
+    `ports.heed_no_router` says, and one in a bridge what `ports.guard` says. It is a single command: LXC puts `exec`
     before it, and nothing after that would run."""
     if nic.type != "veth":
         return ""
-    deaf = 'for file; do ! test -e "$file" || echo 0 >"$file"; done'
-    guard = map(shlex.join, port_guard(nic.host_name) if nic.link else ())
-    script = " && ".join(filter(None, (deaf, *guard, nic.joining)))
-    return shlex.join(["sh", "-c", script, "sh", *router_files(nic.host_name)])
+    steps = [_writing(0, router_files(nic.host_name))]
+    if nic.link:
+        steps += [_writing(1, port_files(nic.host_name)), *map(shlex.join, port_guard(nic.host_name))]
+    return shlex.join(["sh", "-c", " && ".join(filter(None, (*steps, nic.joining)))])
+
+
+def _writing(value: int, files: Iterable[str]) -> str:
+    return f'for file in {shlex.join(files)}; do ! test -e "$file" || echo {value} >"$file"; done'
+
+
+def port_files(port: str) -> list[str]:
+    """The files, if the host has them, in which a 1 has it take no packets on a port itself. The process of Open
+    vSwitch only reads the frames of its ports, and it removes their `port_guard`."""
+    return [f"/proc/sys/net/{file.format(port)}" for file in _SHUT]
 
 
 def port_guard(port: str) -> list[list[str]]:
     """The commands that drop what comes from a port for 01:80:c2:00:00:00 to 0f. A bridge hands that to the host on the
     port itself, past all rules for the bridge, and learns its source. For 0e it asks no hook of nftables."""
+    place = ("parent", "ffff:0", "protocol", "all", "pref", "1", "handle", "1")
     program = ("bpf", "direct-action", "bytecode", _LINK_LOCAL)
     return [
-        ["tc", "qdisc", "add", "dev", port, "ingress"],
-        ["tc", "filter", "add", "dev", port, "parent", "ffff:0", "protocol", "all", "pref", "1", *program],
+        ["tc", "qdisc", "replace", "dev", port, "ingress"],
+        ["tc", "filter", "replace", "dev", port, *place, *program],
     ]
 
 

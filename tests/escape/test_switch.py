@@ -1,0 +1,61 @@
+"""Root inside a container against a bridge of Open vSwitch. Its process reads frames and leaves them to the host."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import POOL, PREFIX, PROFILE, host_of
+from tests.escape.conftest import Guest
+from tests.escape.test_ports import _ALL, _NIC, _PAST, _addresses, _closed, _datagram, _enter, _frame, _heard
+from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.namespaces import run
+from tests.harness.openvswitch import OpenVSwitch
+
+pytestmark = pytest.mark.lab
+_CONFIG = {"bridge.driver": "openvswitch", "ipv4.address": "10.95.0.1/24", "ipv6.address": "none"}
+
+
+@pytest.fixture(scope="module")
+def server(directory: Path) -> Iterator[Daemon]:
+    """One whose network is made by the switch."""
+    made = Cluster(directory / "w", 1, PREFIX + "w", "10.97.0")
+    made[1].extra = {"OVS_RUNDIR": str(directory / "ovs")}
+    switch = None
+    try:
+        made.start()
+        switch = OpenVSwitch(directory / "ovs", host_of(made[1]).enter)
+        made[1].post("/1.0/storage-pools", POOL)
+        made[1].post("/1.0/networks", {"name": "lxdbr0", "config": _CONFIG})
+        made[1].put("/1.0/profiles/default", PROFILE)
+        yield made[1]
+    finally:
+        made.stop()
+        if switch:
+            switch.stop()
+
+
+@pytest.mark.parametrize("moment", ["from the start", "plugged"])
+def test_no_container_passes_its_vlan_and_the_rules_for_its_bridge(guest: Guest, moment: str) -> None:
+    nic = _NIC | {"vlan": "7"}
+    guest.plug(eth0=nic if moment == "from the start" else {"type": "none"})
+    guest.power("start")
+    guest.plug(eth0=nic)
+    packets = [_datagram(*_addresses(guest), b"four"), _datagram("fe80::bad", "ff02::1", b"six")]
+    with _closed(guest):
+        assert _heard(guest, *(_frame(_ALL, one) for one in packets)) == []
+
+
+def test_no_frame_passes_a_bridge_by_that_was_one_of_the_switch(guest: Guest) -> None:
+    """The switch removes the filters of its ports."""
+    guest.plug(eth0=_NIC)
+    guest.power("start")
+    nobody = _datagram("0.0.0.0", "255.255.255.255", b"nobody")
+    guest.server.lxc("network", "set", "lxdbr0", "bridge.driver", "native")
+    try:
+        within(20, "the port is in the bridge", lambda: run(*_enter(guest), "ip", "link", "show", "master", "lxdbr0"))
+        assert _heard(guest, _frame(_ALL, nobody)) == ["nobody"]
+        with _closed(guest):
+            assert _heard(guest, _frame(_PAST, nobody)) == []
+    finally:
+        guest.server.lxc("network", "set", "lxdbr0", "bridge.driver", "openvswitch")
