@@ -71,6 +71,7 @@ def rights(outside: Outside) -> Iterator[tuple[dict[str, Any], str]]:
     yield {"config": {"raw.lxc": hook}}, "raw.lxc"
     yield {"config": {"security.privileged": "true"}}, "security.privileged"
     yield {"config": {"nvidia.runtime": "true", "environment.BASH_ENV": "evil"}}, "nvidia.runtime"
+    yield {"config": {"security.devlxd.images": "true"}}, "security.devlxd.images"  # Cached ones may be private.
     yield {"config": {"boot.autostart": "true", "boot.autostart.delay": "999999999"}}, "boot.autostart.delay"
     for name in ("rtprio", "rtprio ", "14"):  # LXC takes them all for the same.
         yield {"config": {f"limits.kernel.{name}": "99"}}, f"limits.kernel.{name}"

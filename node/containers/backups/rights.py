@@ -30,8 +30,9 @@ _HARMLESS_LIMITS = frozenset(
 )
 """All but `rtprio`, which LXC also knows by its number: with a real-time priority processes take all processors for
 themselves, whatever `limits.cpu` and the like say."""
-_SWITCHES = ("nvidia.runtime", "security.privileged")
-"""NVIDIA's program runs beside the files of the host, with the container's environment."""
+_SWITCHES = ("nvidia.runtime", "security.devlxd.images", "security.privileged")
+"""NVIDIA's program runs beside the files of the host, with the container's environment. The images that /dev/lxd gives
+may be private ones of another server."""
 _DENIALS = "security.syscalls.blacklist_default"
 """Without it, and with a whitelist, root in a container has subvolumes of btrfs, for which its disk has no limit."""
 _WAITS = ("boot.autostart.delay", "boot.host_shutdown_timeout")
