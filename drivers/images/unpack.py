@@ -65,6 +65,18 @@ def detect(path: Path) -> Format:
     raise DriverError("Unsupported compression")
 
 
+async def check_halves(image: Path, rootfs: Path | None) -> None:
+    """DriverError when the bytes of an image are cut into files at another place than its maker's. Its fingerprint is
+    the same then. A unified one has a root; the first half of a split one ends where its tarball does."""
+    wanted = ("--ignore-zeros",) if rootfs else ("--occurrence=1", "--no-anchored", "rootfs")
+    try:
+        await jail.run("tar", detect(image).tar, "-tf", "/image", *wanted, reads={"/image": image})
+        detect(rootfs or image)
+    except DriverError as error:
+        words = "The halves of the image are not whole" if rootfs else "Image is missing a rootfs"
+        raise DriverError(f"{words}: {str(error).splitlines()[-1]}") from None
+
+
 async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> None:
     """Unpacks a unified image, or with `rootfs` the two halves of a split one, into the directory `target`.
 

@@ -6,9 +6,18 @@ import time
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images import metadata
+from lxdnode.drivers.images.unpack import check_halves
 from lxdnode.node.errors import NodeError
 from lxdnode.node.images.files import Files
 from lxdnode.node.images.records import Image
+
+
+async def check_whole(files: Files) -> None:
+    """NodeError for files that have the fingerprint of an image, and are cut elsewhere than those of its maker."""
+    try:
+        await check_halves(files.image, files.rootfs)
+    except DriverError as error:
+        raise NodeError(str(error)) from None
 
 
 async def describe(files: Files) -> Image:

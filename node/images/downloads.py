@@ -13,7 +13,7 @@ import msgspec
 from lxdnode.drivers.config import show_size
 from lxdnode.node.errors import NodeError
 from lxdnode.node.images import rules
-from lxdnode.node.images.description import describe
+from lxdnode.node.images.description import check_whole, describe
 from lxdnode.node.images.direct import DirectServer
 from lxdnode.node.images.files import Incoming
 from lxdnode.node.images.images import Images
@@ -123,6 +123,7 @@ class Downloads:
         files = await incoming.finish()
         _require_same(incoming.fingerprint, found.fingerprint)
         image = await describe(files)
+        await check_whole(files)
         told = found.image or image
         # Who asks another server for the same image gets this one: the files say for which machines it is.
         return msgspec.structs.replace(

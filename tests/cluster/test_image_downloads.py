@@ -2,6 +2,7 @@
 given up."""
 
 import hashlib
+import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -94,6 +95,29 @@ def test_what_a_server_says_of_an_image_does_not_keep_others_from_using_it(site:
     member.post(CONTAINERS, {"name": "first", "source": launched})
     member.post(CONTAINERS, {"name": "second", "source": honest.source(alias="bb", certificate=pinned)})
     assert member.get(f"{IMAGES}/{honest.fingerprint}")["architecture"] == "x86_64"
+
+
+@pytest.mark.parametrize("cut", ["not at all", "at the end", "late"])
+def test_no_server_spoils_an_image_by_where_it_cuts_it(site: web.Web, member: Daemon, cut: str) -> None:
+    """A fingerprint does not say where the first half ends, and who asks another server for it gets what is here."""
+    honest, pinned = Streams(site, "/honest", "root.tar.xz"), site.pair.certificate
+    first, second = (site.files[path] for path in honest.paths)
+    whole = first + second
+    at = whole.index(b"BZ", len(first)) if cut == "late" else len(whole)  # There it looks like a file of bzip2.
+    head = b'--cut\r\nContent-Disposition: form-data; name="%s"\r\n\r\n%s\r\n'
+    halves = head % (b"metadata", whole[:at]) + head % (b"rootfs", whole[at:]) + b"--cut--\r\n"
+    path = f"{IMAGES}/{honest.fingerprint}"
+    shown = {"fingerprint": honest.fingerprint, "architecture": "x86_64", "size": len(whole)}
+    shown |= dict.fromkeys(("created_at", "expires_at"), "2030-01-01T00:00:00Z")
+    site.files[path] = json.dumps({"type": "sync", "metadata": shown}).encode()
+    site.files[f"{path}/export"] = whole if cut == "not at all" else halves
+    site.headers[f"{path}/export"] = (
+        {} if cut == "not at all" else {"Content-Type": "multipart/form-data; boundary=cut"}
+    )
+    evil = {"type": "image", "protocol": "lxd", "server": site.url, "certificate": pinned, "alias": honest.fingerprint}
+    with pytest.raises(ApiError, match="missing a rootfs|not whole"):
+        member.post(CONTAINERS, {"name": "first", "source": evil})
+    member.post(CONTAINERS, {"name": "second", "source": honest.source(alias="bb", certificate=pinned)})
 
 
 def test_an_image_does_not_wait_for_a_slow_server_that_has_it_too(site: web.Web, member: Daemon) -> None:
