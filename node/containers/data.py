@@ -16,9 +16,9 @@ from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.storage import archive, tree
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.undo import Undo
-from lxdnode.node.containers import names, source
+from lxdnode.node.containers import intents, names, source
 from lxdnode.node.containers.backups.files import remove as remove_backups
-from lxdnode.node.containers.intents import VOLUMES, VolumeWork, check_owners
+from lxdnode.node.containers.intents import VOLUMES, SnapshotWork, VolumeWork, check_owners
 from lxdnode.node.containers.records import BACKUPS, CONTAINERS, SNAPSHOTS, Container, Expanded, Snapshot, expand
 from lxdnode.node.containers.running.runner import Runner
 from lxdnode.node.containers.snapshots.pauses import pause
@@ -208,6 +208,20 @@ class Data:
         if (intent := self._node.notes.get(VOLUMES, id, VolumeWork)) and intent.work == "rename":
             await self._finish_intent(id, intent, self._node.store.view().get(CONTAINERS, id))
             self.forget_intent(id)
+
+    async def finish_snapshot_rename(self, id: str) -> None:
+        """The same for the volume of a snapshot, by its id."""
+        intent = self._node.notes.get(intents.SNAPSHOTS, id, SnapshotWork)
+        if intent is None or intent.work != "rename":
+            return
+        view = self._node.store.view()
+        owner, snapshot = view.get(CONTAINERS, intent.container), view.get(SNAPSHOTS, id, intent.container)
+        if owner is not None and snapshot is not None:
+            old, new = intent.names
+            wrong = new if snapshot.name == old else old
+            if wrong not in self.snapshots(intent.container):
+                await self._storage.snapshots.name_back(owner.pool, (owner.name, wrong), (owner.name, snapshot.name))
+        self._node.notes.delete(intents.SNAPSHOTS, id, durably=True)
 
     async def finish(self) -> list[str]:
         """Undoes creations and finishes renames, deletions and new sizes that a daemon of before did not end; returns

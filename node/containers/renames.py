@@ -13,7 +13,7 @@ from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import names, rules
 from lxdnode.node.containers.data import Data
 from lxdnode.node.containers.intents import VOLUMES, check_name_unused
-from lxdnode.node.containers.records import CONTAINERS, Expanded
+from lxdnode.node.containers.records import CONTAINERS, SNAPSHOTS, Expanded
 from lxdnode.node.containers.running.runner import Runner
 from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError, Unavailable
@@ -36,6 +36,8 @@ class Renames:
         if self._runner.live(found.id) is not None:  # The report of its start may still wait.
             raise NodeError(rules.NO_RENAME)
         rules.rename(Draft(self._node.log.state), found.id, new)  # For its refusals, before the volume is touched.
+        for snapshot in list(self._node.store.view().documents(SNAPSHOTS.name, found.id)):
+            await self._data.finish_snapshot_rename(snapshot)  # Else its volume would stay behind.
         self._begun.add(found.id)
         try:
             await self._rename(found, new, author)

@@ -94,9 +94,9 @@ class Snapshots:
             await self._containers.renames.take_back(container)
             owner, id = self._owner(container), self._find(container, name)
             snapshot_rules.rename(Draft(self._node.log.state), container, id, new)  # For its refusals.
-            await self._finish_rename(id)
+            await self._containers.data.finish_snapshot_rename(id)
             self._node.notes.put(SNAPSHOTS, id, SnapshotWork("rename", container, (name, new)))
-            undo.add(f"name it {name} again", self._finish_rename, id)
+            undo.add(f"name it {name} again", self._containers.data.finish_snapshot_rename, id)
             await self._volumes.rename(owner.pool, (owner.name, name), (owner.name, new))
             await self._node.store.transact(
                 lambda draft: snapshot_rules.rename(draft, container, id, new),
@@ -105,12 +105,6 @@ class Snapshots:
                 undo=undo,
             )
         self._forget_intent(id)
-
-    async def _finish_rename(self, id: str) -> None:
-        """Has a volume bear the name that its document says. The note of a rename stays until it does."""
-        if (intent := self._node.notes.get(SNAPSHOTS, id, SnapshotWork)) and intent.work == "rename":
-            await self._finish_intent(id, intent)
-            self._forget_intent(id)
 
     async def delete(self, container: str, name: str, author: str) -> None:
         """Removes a snapshot."""
@@ -144,7 +138,7 @@ class Snapshots:
             rules.restore_snapshot(Draft(self._node.log.state), container, id, self._containers.host)
             self._lost_by(container, owner, id)  # For its refusal.
             self._node.store.check_quorum()
-            await self._finish_rename(id)
+            await self._containers.data.finish_snapshot_rename(id)
             runs = self._containers.runner.live(container) is not None
             intent = SnapshotWork("start", container, runs=runs or stateful, stateful=stateful)
             try:
@@ -222,16 +216,13 @@ class Snapshots:
                 await self._forget(container, id)
 
     async def _finish_intent(self, id: str, intent: SnapshotWork) -> None:
-        try:
-            owner = self._owner(intent.container)
-            snapshot = snapshot_rules.get(self._node.store.view(), intent.container, id)
-        except NotFound:
-            return
         if intent.work == "rename":
-            old, new = intent.names
-            wrong = new if snapshot.name == old else old
-            if all(one.name != wrong for _, one in snapshot_rules.all_of(self._node.store.view(), intent.container)):
-                await self._volumes.name_back(owner.pool, (owner.name, wrong), (owner.name, snapshot.name))
+            await self._containers.data.finish_snapshot_rename(id)
+            return
+        try:
+            self._owner(intent.container)
+            snapshot_rules.get(self._node.store.view(), intent.container, id)
+        except NotFound:
             return
         author = f"member:{self._node.member}"
         if intent.work == "restore":
