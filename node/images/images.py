@@ -12,6 +12,7 @@ import msgspec
 import structlog
 import trio
 
+from lxdnode.drivers.undo import Undo
 from lxdnode.node.errors import AlreadyExists, NodeError, Unavailable
 from lxdnode.node.images import rules
 from lxdnode.node.images.description import describe
@@ -143,14 +144,18 @@ class Images:
 
     async def publish(self, incoming: Incoming, image: Image, author: str) -> bool:
         """Makes an image of files that are whole, under its lock; False when another member was faster. Files first,
-        then the document: whoever sees the document finds the files."""
+        then the document: whoever sees the document finds the files. The outcome is waited for: a deletion before it
+        would remove them once the lock is free."""
         fingerprint, member = incoming.fingerprint, self._node.member
         rules.check_size(image)
         self._name_files(incoming)
         is_new = True
         try:
             await self._write(
-                author, f"import image {fingerprint[:12]}", lambda draft: rules.add(draft, fingerprint, image, member)
+                author,
+                f"import image {fingerprint[:12]}",
+                lambda draft: rules.add(draft, fingerprint, image, member),
+                Undo(),
             )
         except AlreadyExists:
             # That this member has the files as well is worth a placement.
@@ -270,8 +275,8 @@ class Images:
             lambda draft: rules.note_use(draft, fingerprint),
         )
 
-    async def _write(self, author: str, request: str, rule: Callable[[Draft], T]) -> T:
-        return await self._node.store.transact(rule, author=author, request=request)
+    async def _write(self, author: str, request: str, rule: Callable[[Draft], T], undo: Undo | None = None) -> T:
+        return await self._node.store.transact(rule, author=author, request=request, undo=undo)
 
     # Deleted images whose files are still here.
 
@@ -284,15 +289,20 @@ class Images:
 
     async def reconcile(self, fingerprint: str) -> None:
         """Removes the files of a deleted image and says so."""
+        if not self._is_deleted(fingerprint):
+            return
+        await self._node.until_ready()  # Old documents may lack that the daemon before has imported it again.
         async with self.lock(fingerprint, "remove"):
-            view = self._node.store.view()
-            image = view.get(IMAGES, fingerprint)
-            if image is None or image.phase != "deleting":
+            if not self._is_deleted(fingerprint):
                 return
-            if self._node.member in rules.holders(view, fingerprint):
+            if self._node.member in rules.holders(self._node.store.view(), fingerprint):
                 remove(self.directory, fingerprint)
             await self._write(
                 f"member:{self._node.member}",
                 "remove image files",
                 lambda draft: rules.displace(draft, fingerprint, self._node.member),
             )
+
+    def _is_deleted(self, fingerprint: str) -> bool:
+        image = self._node.store.view().get(IMAGES, fingerprint)
+        return image is not None and image.phase == "deleting"
