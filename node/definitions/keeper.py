@@ -122,7 +122,7 @@ class Keeper(ABC, Generic[D]):
     async def _remove(self, id: str, record: D) -> None:
         self._in_force.pop(id, None)
         me = self._node.member
-        if str(me) not in record.parts:
+        if str(me) not in record.parts or not await self._is_still_to_go(id):
             return
         try:
             await self.unmake(record)
@@ -132,6 +132,13 @@ class Keeper(ABC, Generic[D]):
             raise
         request = f"remove part of {self._noun.kind} {record.name}"
         await self._write(request, lambda draft: rules.forget(self._noun, draft, id, me))
+
+    async def _is_still_to_go(self, id: str) -> bool:
+        """Old documents may show a removal that has ended, and a later definition may have the place by now."""
+        if await self._node.store.barrier() is not None:
+            raise Unavailable(f"the cluster cannot say whether the {self._noun.kind} is still to be removed")
+        record = self._node.store.view().get(self._noun.table, id)
+        return record is not None and str(self._node.member) in record.parts
 
     async def _report(self, id: str, part: Part) -> None:
         await self._write(

@@ -295,10 +295,9 @@ class Volumes:
                     await self._forget(pool_id, id, f"member:{self._node.member}")
 
     async def _confirm_left(self, id: str) -> None:
-        """Old documents may show a removal that has ended, and another member's volume may have the name by now. It is
+        """Old documents may show a removal that has ended, and another volume may have the name by now. It is
         for who holds the volume: the holder before may not have heard that its last change was committed."""
-        left = self._left(id)
-        if left and self._pools.driver(left[1]).is_shared and await self._node.store.barrier() is not None:
+        if self._left(id) and await self._node.store.barrier() is not None:
             raise Unavailable("the cluster cannot say whether the volume is still to be removed")
 
     def _left(self, id: str) -> tuple[str, str, Volume] | None:

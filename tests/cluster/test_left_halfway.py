@@ -1,14 +1,17 @@
 """Work that a failing driver or a dead daemon has left halfway meets the next request, or old documents."""
 
 import signal
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 
 import pytest
 
+from lxdnode.raft.driver import IDLE_COMMIT
+from lxdnode.raft.log import COMMIT_TIMEOUT
 from tests.cluster.conftest import three_running
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
@@ -22,6 +25,7 @@ from lxdnode.node import cli
 from lxdnode.node.containers.data import Data
 from lxdnode.node.images.images import Images
 from lxdnode.node.storage.storage import Storage
+from lxdnode.raft.driver import Driver
 def flag_of(step):
     return pathlib.Path(os.environ["LXD_DIR"] + "." + step)
 def lasting(step, work):
@@ -33,6 +37,14 @@ def lasting(step, work):
                 await trio.sleep(0.02)
         return await work(*arguments)
     return held
+def closed(step, work):
+    async def held(*arguments):
+        while flag_of(step).exists():
+            await trio.sleep(0.02)
+        return await work(*arguments)
+    return held
+def stalling(work):
+    return lambda *arguments: flag_of("stall").exists() or work(*arguments)
 def silent(work):
     async def failing(*arguments):
         flag = flag_of("silent")
@@ -47,6 +59,10 @@ driver.Dir._leave = lasting("renamed", driver.Dir._leave)
 Storage.finish = lasting("finish", Storage.finish)
 Data.remove_all = lasting("remove", Data.remove_all)
 Images._write = lasting("image", Images._write)
+Images.reconcile = closed("purge", Images.reconcile)
+driver.Dir.delete_volume = closed("purge", driver.Dir.delete_volume)
+Storage.unmake = closed("purge", Storage.unmake)
+Driver._sync = stalling(Driver._sync)
 cli.main()
 """
 
@@ -169,3 +185,98 @@ def test_old_documents_remove_no_image(three: Cluster, image: bytes) -> None:
     others[1].start()
     assert leader.wait_ready().get("/1.0/images") == [f"/1.0/images/{fingerprint}"]
     assert list(leader.directory.glob(f"images/{fingerprint}*"))
+
+
+def start_alone_in_a_deletion(three: Cluster, member: Daemon, path: str, make_again: Callable[[], object]) -> None:
+    """The member's log stalls while something is deleted and made again, and all fall. It is the first to start."""
+    with ThreadPoolExecutor() as pool, ExitStack() as later:
+        with at(member, "purge"):
+            asked = pool.submit(member.delete, path)
+            time.sleep(3 * IDLE_COMMIT)
+            later.enter_context(at(member, "stall"))
+        asked.result()
+        make_again()
+        for one in three.members:
+            one.kill()
+    member.start().wait_ready_without_quorum()
+    time.sleep(2)  # For its reconcilers.
+    for one in three.members:
+        if one is not member:
+            one.start()
+    for one in three.members:
+        one.wait_ready()
+
+
+def follower(three: Cluster) -> Daemon:
+    leader = three.leader()
+    return next(member for member in three.members if member is not leader)
+
+
+def test_a_deletion_in_old_documents_removes_no_later_volume(three: Cluster) -> None:
+    member, volumes = follower(three), "/1.0/storage-pools/default/volumes"
+
+    def create() -> None:
+        member.post(f"{volumes}?target={member.name}", {"name": "v", "type": "custom"})
+        (next(member.mounted.glob("storage-pools/default/custom/*v")) / "mark").touch()
+
+    create()
+    start_alone_in_a_deletion(three, member, f"{volumes}/custom/v", create)
+    assert member.get(f"{volumes}/custom/v")
+    assert list(member.mounted.glob("storage-pools/default/custom/*v/mark"))
+
+
+def test_nor_a_later_pool(three: Cluster) -> None:
+    member, pools = follower(three), "/1.0/storage-pools"
+
+    def create() -> None:
+        for target in [*(f"?target={one.name}" for one in three.members), ""]:
+            member.post(f"{pools}{target}", {"name": "p", "driver": "dir"})
+        (member.mounted / "storage-pools/p/mark").touch()
+
+    create()
+    start_alone_in_a_deletion(three, member, f"{pools}/p", create)
+    assert (member.mounted / "storage-pools/p/mark").exists()
+
+
+def upload_anew(member: Daemon, image: bytes) -> str:
+    path = f"/1.0/images/{sha256(image).hexdigest()}"
+    with suppress(ApiError):
+        member.delete(path)
+    member.post("/1.0/images", image)
+    return path
+
+
+def test_nor_an_image_that_was_uploaded_again(three: Cluster, image: bytes) -> None:
+    path = upload_anew(member := follower(three), image)
+    start_alone_in_a_deletion(three, member, path, lambda: member.post("/1.0/images", image))
+    assert member.request("GET", f"{path}/export")[2] == image
+
+
+def test_an_upload_in_doubt_keeps_its_files_from_the_deletion_before(three: Cluster, image: bytes) -> None:
+    path = upload_anew(leader := three.leader(), image)
+    others = [member for member in three.members if member is not leader]
+    with ThreadPoolExecutor() as pool:
+        with ExitStack() as later:
+            with at(leader, "purge"):
+                pool.submit(leader.delete, path)
+                within(20, "it is deleted", lambda: not leader.get("/1.0/images"))
+                flag = later.enter_context(at(leader, "image"))
+                asked = pool.submit(leader.post, "/1.0/images", image)
+                within(20, "the files have their names", flag.read_text)
+            for member in others:
+                member.signal(signal.SIGSTOP)
+        wait([asked], timeout=COMMIT_TIMEOUT + 2)
+        for member in others:
+            member.kill()
+        others[0].start().wait_ready()  # It can only elect the one that has the upload in its log.
+    others[1].start().wait_ready()
+    assert leader.request("GET", f"{path}/export")[2] == image
+
+
+def test_a_half_renamed_snapshot_follows_its_container(three: Cluster) -> None:
+    make(member := three[2], "h")
+    with at(member, "silent"), pytest.raises(ApiError, match="timed out"):
+        member.post("/1.0/containers/h/snapshots/s", {"name": "t"})
+    member.post("/1.0/containers/h", {"name": "i"})
+    restart(member)
+    assert mark(member, "i/s").exists()
