@@ -280,3 +280,29 @@ def test_a_half_renamed_snapshot_follows_its_container(three: Cluster) -> None:
     member.post("/1.0/containers/h", {"name": "i"})
     restart(member)
     assert mark(member, "i/s").exists()
+
+
+def test_old_documents_have_no_files_shifted_twice(three: Cluster, image: bytes) -> None:
+    """They lack the shift that the daemon before has made, and its note has gone."""
+    member, url = follower(three), "/1.0/containers/shifted"
+    source = {"type": "image", "fingerprint": upload_anew(member, image).rpartition("/")[2]}
+    member.post(f"/1.0/storage-pools/default/volumes?target={member.name}", {"name": "owned", "type": "custom"})
+    (file := next(member.mounted.glob("storage-pools/default/custom/*owned")) / "file").touch()
+    member.post(f"/1.0/containers?target={member.name}", {"name": "shifted", "source": source})
+    member.patch(url, {"devices": {"d": {"type": "disk", "pool": "default", "source": "owned", "path": "/mnt"}}})
+    time.sleep(3 * IDLE_COMMIT)
+    with at(member, "stall"):
+        member.put(f"{url}/state", {"action": "start"})
+        member.put(f"{url}/state", {"action": "stop", "force": True})
+        owner = file.stat().st_uid
+        for one in three.members:
+            one.kill()
+    member.start().wait_ready_without_quorum()
+    with suppress(ApiError):
+        member.put(f"{url}/state", {"action": "start"})
+    found = next(member.mounted.glob("storage-pools/default/custom/*owned/file")).stat().st_uid
+    for one in three.members:
+        if one is not member:
+            one.start()
+    member.wait_ready().lxc("delete", "--force", "shifted")
+    assert found == owner

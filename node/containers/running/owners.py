@@ -22,7 +22,7 @@ from lxdnode.node.containers import rules
 from lxdnode.node.containers.intents import SHIFTS
 from lxdnode.node.containers.records import CONTAINERS, Expanded, expand
 from lxdnode.node.durable import left_work
-from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.node import Node
 from lxdnode.node.storage import volume_copies, volume_rules, volume_snapshots
 from lxdnode.node.storage.pools import Pools
@@ -68,9 +68,13 @@ class Shifts:
         await self._shift(id, path, decode(begun.old), decode(begun.new), begun)
         return decode(begun.new)
 
-    async def shift(self, id: str, path: Path, old: IdMap, new: IdMap) -> None:
-        """Shifts files by way of the empty map: only so can be told what a shift that broke off has done."""
-        for before, after in ((old, ()), ((), new)):
+    async def shift(self, id: str, path: Path, recorded: Callable[[], IdMap], new: IdMap) -> None:
+        """Shifts files by way of the empty map: only so can be told what a shift that broke off has done. Unavailable
+        without a majority: old documents may lack the last shift, and the files would be shifted twice."""
+        if await self._node.store.barrier() is not None:
+            raise Unavailable("The owners of files have to be changed first, which needs a majority of the cluster")
+        old = await self.current(id, path, recorded())
+        for before, after in ((old, ()), ((), new)) if old != new else ():
             if before != after:
                 await self._shift(id, path, before, after)
 
@@ -112,7 +116,7 @@ class RootOwners:
         if not old and (not new or await trio.to_thread.run_sync(can_map, rootfs)):
             return bool(new), encode(())
         if old != new:
-            await self._shifts.shift(found.id, rootfs, old, new)
+            await self._shifts.shift(found.id, rootfs, lambda: _of_root(expand(self._node.store.view(), found.id)), new)
         return False, encode(new)
 
     async def finish(self) -> None:
@@ -198,8 +202,7 @@ class VolumeOwners:
         if work := self._node.locks.holder(id):
             raise DriverError(f'Storage volume "{volume.name}" is busy ({work}): try again when that has ended')
         async with self._node.locks.hold(id, "shift owners"):
-            old = await self._shifts.current(id, path, _of_volume(volume))
-            await self._shifts.shift(id, path, old, wanted)
+            await self._shifts.shift(id, path, lambda: _of_volume(self._find(id)[0]), wanted)
 
     def _check_unused(self, container: str, id: str, volume: Volume) -> None:
         for other, name in self._using(id).items():
