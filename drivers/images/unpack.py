@@ -25,6 +25,9 @@ LIMIT = 32 << 20
 """Bytes of the largest plain form that is kept: above it writing the files costs more than decompressing them."""
 _BLOCK = 1 << 20
 _HEAD = 512
+_ENDS_WELL = 'exec tar "$0" -tf /image --ignore-zeros'
+_HAS_ROOT = 'tar "$0" -tf /image | grep -qE "(^|/)rootfs(/|$)"'
+"""It ends at the first such name. With `--occurrence` tar would read all of the image."""
 
 
 @dataclass(frozen=True)
@@ -68,13 +71,13 @@ def detect(path: Path) -> Format:
 async def check_halves(image: Path, rootfs: Path | None) -> None:
     """DriverError when the bytes of an image are cut into files at another place than its maker's. Its fingerprint is
     the same then. A unified one has a root; the first half of a split one ends where its tarball does."""
-    wanted = ("--ignore-zeros",) if rootfs else ("--occurrence=1", "--no-anchored", "rootfs")
     try:
-        await jail.run("tar", detect(image).tar, "-tf", "/image", *wanted, reads={"/image": image})
+        await jail.run("sh", "-c", _ENDS_WELL if rootfs else _HAS_ROOT, detect(image).tar, reads={"/image": image})
         detect(rootfs or image)
     except DriverError as error:
-        words = "The halves of the image are not whole" if rootfs else "Image is missing a rootfs"
-        raise DriverError(f"{words}: {str(error).splitlines()[-1]}") from None
+        if rootfs is None:
+            raise DriverError("Image is missing a rootfs") from error
+        raise DriverError(f"The halves of the image are not whole: {str(error).splitlines()[-1]}") from None
 
 
 async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> None:

@@ -13,6 +13,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.undo import Undo
+from lxdnode.node.durable import left_work
 from lxdnode.node.errors import AlreadyExists, NodeError, Unavailable
 from lxdnode.node.images import rules
 from lxdnode.node.images.description import describe
@@ -57,9 +58,10 @@ class Images:
         who starts alone does not know how much of its log is committed."""
         for fingerprint, _intent in list(self._node.notes.all(_INTENTS, Intent)):
             async with self.lock(fingerprint, "clean"):
-                if self.here(fingerprint) is None:
-                    remove(self.directory, fingerprint)
-                self._node.notes.delete(_INTENTS, fingerprint)
+                with left_work(image=fingerprint):
+                    if self.here(fingerprint) is None:
+                        remove(self.directory, fingerprint)
+                    self._node.notes.delete(_INTENTS, fingerprint)
 
     # Members that come and go.
 
