@@ -47,3 +47,9 @@ def test_scalars_of_properties_stay_the_text_that_was_written() -> None:
 def test_bad_metadata_is_refused_with_lxds_words(text: str, words: str) -> None:
     with pytest.raises(DriverError, match=words):
         parse(text.encode())
+
+
+def test_a_text_that_is_nested_too_deep_ends_no_daemon() -> None:
+    """The limit is that of the libyaml in PyYAML 6.0.4. With 6.0.3 the stack overflows, and the process dies."""
+    with pytest.raises(DriverError, match="nesting depth"):
+        parse(b"- " * 49_000 + b"a")
