@@ -16,7 +16,7 @@ from lxdnode.drivers.undo import Undo
 from lxdnode.node.durable import left_work
 from lxdnode.node.errors import AlreadyExists, NodeError, Unavailable
 from lxdnode.node.images import rules
-from lxdnode.node.images.description import describe
+from lxdnode.node.images.description import check_whole, describe
 from lxdnode.node.images.files import PARTS, Files, Incoming, files_of, remove, sweep
 from lxdnode.node.images.records import IMAGES, Image
 from lxdnode.node.node import Node
@@ -103,6 +103,8 @@ class Images:
         files = await incoming.finish()
         incoming.check(wanted.expected)
         fingerprint, image = incoming.fingerprint, await describe(files)
+        if wanted.expected:  # Who sends it need not be who has named it.
+            await check_whole(files)
         created_at, expires_at = wanted.times or (image.created_at, image.expires_at)
         image = msgspec.structs.replace(
             image,
