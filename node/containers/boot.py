@@ -29,16 +29,19 @@ class Boot:
         self._containers = containers
         self.may_start = trio.Event()
         self.done = trio.Event()
+        self._queued: set[str] = set()
 
     async def start_due(self, chosen: Callable[[str], bool]) -> None:
-        """Starts what is to start with the daemon, in order; a failure is logged and the next one goes on."""
+        """Starts what is to start with the daemon, in order; a failure is logged and the next one goes on. What an
+        earlier call has still to start is left to that."""
         own, view = self._containers, self._node.store.view()
         mine = [id for id, one in view.all(CONTAINERS) if one.member == self._node.member and chosen(id)]
         due = [
             one
             for one in map(own.runner.reports.as_reported, mine)
-            if own.runner.live(one.id) is None and _starts_with_daemon(one)
+            if own.runner.live(one.id) is None and _starts_with_daemon(one) and one.id not in self._queued
         ]
+        self._queued.update(one.id for one in due)
         for one in sorted(due, key=lambda one: (-_number(one, "boot.autostart.priority"), one.name)):
             ended = trio.Event()
             own.runner.look_after(self._start, one, ended)
@@ -48,9 +51,12 @@ class Boot:
 
     async def _start(self, one: Expanded, ended: trio.Event) -> None:
         try:
-            await self._containers.start(one.id, stateful=one.status.stateful)
+            now = self._containers.runner.reports.as_reported(one.id)  # It may have been chosen by old documents.
+            if now.container.member == self._node.member and _starts_with_daemon(now):
+                await self._containers.start(one.id, stateful=now.status.stateful)
         except Exception as error:  # Whatever it is: the others start, and so does the daemon.
             logger.error("container does not start with the daemon", container=one.name, exc_info=error)
+        self._queued.discard(one.id)
         ended.set()
 
     async def end_all(self) -> None:

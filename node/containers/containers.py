@@ -52,8 +52,11 @@ class Containers(Lifecycle):
         """Looks after the containers until cancelled; the API may make and change some once this has started.
 
         `recorded`: the cluster knows of this start. What a daemon of before has begun is finished or undone then, since
-        that takes a quorum. Until then all other containers start and stop as ever. `serve_guest`: see `Runner.run`."""
+        that takes a quorum. Until then all other containers start and stop as ever, by documents that may be old: so
+        all are looked at again. `serve_guest`: see `Runner.run`."""
+        takeover = self.runner.takeover
         async with trio.open_nursery() as nursery:
+            takeover.is_behind = not recorded.is_set()
             await nursery.start(self.runner.run, serve_guest)
             held = None if recorded.is_set() else unfinished(self._node.notes)
             if held is not None:
@@ -61,12 +64,14 @@ class Containers(Lifecycle):
                 if not self._node.log.is_removed:  # Else its containers may run elsewhere by now.
                     nursery.start_soon(self.boot.start_due, lambda id: id not in held)
                 await recorded.wait()
+            if takeover.is_behind:
+                await takeover.look_again(self.runner.take_up)
             await self._finish(nursery)
             nursery.start_soon(logs.keep, self._node)
             nursery.start_soon(logs.shorten, self._node)
             task_status.started()
             self.boot.may_start.set()
-            await self.boot.start_due(lambda id: held is None or id in held)
+            await self.boot.start_due(lambda id: held is None or id in held or id not in takeover.have_run)
             self.boot.done.set()
 
     async def _finish(self, nursery: trio.Nursery) -> None:

@@ -90,9 +90,9 @@ class Reports:
             self._nursery.start_soon(self._follow_up, id)
         for id in gone:
             if id not in self._missing:
-                self._nursery.start_soon(self._tell_gone, id)
+                self._nursery.start_soon(self.tell_gone, id)
 
-    async def _tell_gone(self, id: str) -> None:
+    async def tell_gone(self, id: str) -> None:
         """Unless it has been started again. `last_state.power` stays, so that it starts with the daemon."""
         async with self._node.locks.hold(f"report:{id}", "report"):
             if self._state(id) != STOPPED:

@@ -43,6 +43,7 @@ from lxdnode.node.containers.running.reports import Reports
 from lxdnode.node.containers.running.resources import Resources
 from lxdnode.node.containers.running.takeover import Takeover
 from lxdnode.node.containers.snapshots.checkpoints import Checkpoints
+from lxdnode.node.errors import Unavailable
 from lxdnode.node.members.callers import asking
 from lxdnode.node.members.rules import find_member
 from lxdnode.node.networks.networks import Networks
@@ -74,7 +75,7 @@ class Runner(LiveContainers):
         self._plugging: Plugging
         self._serve_guest: Handler
         self.reports = Reports(node, self.state)
-        self._takeover = Takeover(node, self, self.reports, self.layout)
+        self.takeover = Takeover(node, self, self.reports, self.layout)
         self.found = trio.Event()
         self._resources = Resources(storage, self.layout, self._live, node.directory / POOLS)
         self._hotplug = Hotplug(self._live, self.apply, node.directory / POOLS)
@@ -123,6 +124,8 @@ class Runner(LiveContainers):
         its state is still kept."""
         found = await self._gather(id)
         paths, rootfs = self.paths(found.name), self.rootfs(found)
+        if self.takeover.is_behind and _has_state(rootfs) and not self.reports.as_reported(id).status.stateful:
+            raise Unavailable("Only a majority of the cluster can say whether its stored processes are still needed")
         idmapped, disk_map = await self.owners.prepare(found, rootfs)
         if not stateful:
             await trio.to_thread.run_sync(starting.apply_templates, self.reports.as_reported(id), rootfs, disk_map)
@@ -267,6 +270,7 @@ class Runner(LiveContainers):
 
     def _watch(self, id: str, live: Live) -> None:
         self._live[id] = live
+        self.takeover.note_running(id)
         self._hotplug.look_again()
         self._nursery.start_soon(self._serve, id, live)
         self._nursery.start_soon(self._await_end, id, live)
@@ -304,10 +308,10 @@ class Runner(LiveContainers):
         """Takes up what runs already, and reports what started or stopped while no daemon looked."""
         running_now = await self.runtime.hold_all(lambda name: self.paths(name).stopped)
         view = self._node.store.view()
-        for found, running in self._takeover.known(view, running_now):
+        for found, running in self.takeover.known(view, running_now):
             await self._take_up(found, running)
         await trio.to_thread.run_sync(self._plugging.clean_all, running_now)
-        await self._takeover.clear_stopped(view)
+        await self.takeover.clear_stopped(view)
 
     async def take_up(self, id: str) -> None:
         """Takes up a container that was given its documents while it ran."""
@@ -359,9 +363,9 @@ class Runner(LiveContainers):
         if paths.starting.exists():
             await self._kill(live)
         elif running.groups.is_awaited:
-            self.look_after(self._takeover.settle_later, id, live)
+            self.look_after(self.takeover.settle_later, id, live)
         else:
-            await self._takeover.settle(found, running)
+            await self.takeover.settle(found, running)
 
 
 def _has_state(rootfs: Path) -> bool:

@@ -1,0 +1,122 @@
+"""A member starts alone on documents that lack the last starts and stops of its containers."""
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from lxdnode.drivers.storage.base import STATE
+from lxdnode.raft.driver import IDLE_COMMIT
+from tests.cluster.conftest import three_running
+from tests.cluster.test_left_halfway import _PLAYED, at, follower
+from tests.harness.daemons import ApiError, Cluster, Daemon, within
+
+pytestmark = pytest.mark.slow
+URL = "/1.0/containers/c"
+
+
+@pytest.fixture(scope="module")
+def three(directory: Path) -> Iterator[Cluster]:
+    yield from three_running(_PLAYED, directory, "o")
+
+
+@pytest.fixture
+def member(three: Cluster, image: bytes) -> Iterator[Daemon]:
+    member = follower(three)
+    if not member.get("/1.0/images"):
+        member.post("/1.0/images", image)
+    yield member
+    with suppress(ApiError):
+        member.put(f"{URL}/state", {"action": "stop", "force": True})
+    member.delete(URL)
+
+
+def create(member: Daemon, config: dict[str, str] | None = None) -> None:
+    source = {"type": "image", "fingerprint": member.get("/1.0/images")[0].rpartition("/")[2]}
+    member.post(f"/1.0/containers?target={member.name}", {"name": "c", "source": source, "config": config or {}})
+
+
+def start(member: Daemon) -> int:
+    member.put(f"{URL}/state", {"action": "start"})
+    return pid_of(member)
+
+
+def pid_of(member: Daemon) -> int:
+    return int(member.get(f"{URL}/state")["pid"])
+
+
+@contextmanager
+def forgotten(three: Cluster, member: Daemon) -> Iterator[None]:
+    """The member's disk lacks what is committed in the block. Then all fall."""
+    time.sleep(3 * IDLE_COMMIT)
+    with at(member, "stall"):
+        yield
+        for one in three.members:
+            one.kill()
+
+
+@contextmanager
+def alone(three: Cluster, member: Daemon) -> Iterator[None]:
+    """The member starts first, and the others after the block."""
+    said = member.output().count("this start is not recorded yet")
+    member.start().wait_ready_without_quorum()
+    within(20, "it goes on alone", lambda: member.output().count("this start is not recorded yet") > said)
+    time.sleep(3)  # For its containers.
+    yield
+    for one in three.members:
+        if one is not member:
+            one.start()
+    for one in three.members:
+        one.wait_ready(30)
+
+
+@pytest.mark.parametrize("autostart", ["", "false"])
+def test_a_start_that_they_lack_counts_once_the_others_are_back(three: Cluster, member: Daemon, autostart: str) -> None:
+    create(member, {"boot.autostart": autostart})
+    with forgotten(three, member):
+        pid = start(member)
+    os.kill(pid, signal.SIGKILL)
+    with alone(three, member):
+        pass
+    other = next(one for one in three.members if one is not member)
+    wanted = "Stopped" if autostart else "Running"
+    within(10, "all know it", lambda: other.get("/1.0/containers?recursion=1")[0]["status"] == wanted)
+    assert member.get(f"{URL}/state")["status"] == wanted
+
+
+def test_a_running_container_that_they_lack_is_taken_up(three: Cluster, member: Daemon) -> None:
+    with forgotten(three, member):
+        create(member)
+        pid = start(member)
+    with alone(three, member):
+        pass
+    if (found := pid_of(member)) != pid:
+        os.kill(pid, signal.SIGKILL)
+    assert found == pid
+
+
+def test_stored_processes_that_they_lack_stay(three: Cluster, member: Daemon) -> None:
+    """The folder is that of such a stop, which needs CRIU."""
+    create(member)
+    start(member)
+    with forgotten(three, member):
+        member.put(f"{URL}/state", {"action": "stop", "force": True})
+        (member.mounted / "storage-pools/default/containers/c" / STATE).mkdir()
+    with alone(three, member):
+        pass
+    assert (member.mounted / "storage-pools/default/containers/c" / STATE).exists()
+    assert not pid_of(member)
+
+
+def test_what_was_stopped_meanwhile_does_not_start_a_second_time(three: Cluster, member: Daemon) -> None:
+    create(member, {"boot.autostart": "true"})
+    with forgotten(three, member):
+        pass
+    with alone(three, member):
+        within(20, "it runs", lambda: pid_of(member))
+        member.put(f"{URL}/state", {"action": "stop", "force": True})
+    assert not pid_of(member)
