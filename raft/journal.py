@@ -97,7 +97,7 @@ class Journal:
         self.term = head.term
         self.vote = head.vote
         self.commit = head.index
-        self._commit_taken = head.index
+        self.commit_durable = self._commit_taken = head.index
         self._restart(head.index, head.index_term, head.members)
         self._vote_changes = self._votes_durable = self._votes_taken = 0
         self._reset: Reset | None = None
@@ -260,7 +260,7 @@ class Journal:
     def complete(self) -> None:
         """The batch taken last is durable."""
         self.durable = max(self.durable, self._taken)
-        self._votes_durable = self._votes_taken
+        self._votes_durable, self.commit_durable = self._votes_taken, self._commit_taken
 
     def replay(self, record: Record) -> None:
         """Do again what a record says. It was written when the one before was durable, and may not be so itself: it

@@ -175,11 +175,11 @@ class Log:
         if not arrived.is_set():
             raise Stale(self.state.index)
 
-    async def caught_up(self) -> None:
-        """Return when this log has all that was committed before this call on its disk, however long that takes."""
+    async def caught_up(self, *, known: bool = False) -> None:
+        """Return when all that was committed before is on this disk, however late; `known`: a start will apply it."""
         await self.barrier(float("inf"))
         index = self.state.index
-        while self._driver.journal.durable < index:
+        while (self._driver.journal.commit_durable if known else self._driver.journal.durable) < index:
             await self._advanced.wait()
 
     def watch(self, *tables: str) -> Watch:

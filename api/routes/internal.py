@@ -13,6 +13,9 @@ from lxdnode.node.errors import Forbidden, NotFound, Unavailable
 from lxdnode.node.members.joiner import Joiner
 from lxdnode.node.wire.keypair import check
 
+_KEPT_LIMIT = 4.0
+"""Seconds; who asks waits a little longer."""
+
 
 class Drop(msgspec.Struct):
     """The number of a member whose join has failed."""
@@ -40,6 +43,15 @@ async def show_ready(call: Call) -> Response:
 async def give_transaction(call: Call) -> Response:
     """An id for the header X-LXD-Node-Transaction: a write under it can be repeated, also when no answer came."""
     return sync(call.node.store.new_id())
+
+
+@route("GET", "/internal/kept")
+async def await_kept(call: Call) -> Response:
+    """200 once this member would know all that is committed by now after a crash, without the others."""
+    with trio.move_on_after(_KEPT_LIMIT):
+        await call.node.log.caught_up(known=True)
+        return empty()
+    raise Unavailable("Nothing was changed: the disk of a member is behind. Try again later")
 
 
 @route("PUT", "/internal/certificate", target=True, body=Certificate)

@@ -169,8 +169,8 @@ class Endpoints:
             raise Unavailable(f"Nothing was changed: {', '.join(older)} must be upgraded first, and know one key alone")
 
     async def _await_others(self) -> None:
-        """Returns when every other member has applied what was committed before: it answers after a barrier.
-        Unavailable when one does not."""
+        """Returns when every other member has on its disk what was committed before: who starts without the new key
+        refuses the leader that could tell it. NodeError when one does not say so."""
         with ungrouped():
             async with trio.open_nursery() as nursery:
                 for other in rules.members(self._node.store.view()):
@@ -180,7 +180,10 @@ class Endpoints:
     async def _ask(self, other: Member) -> None:
         try:
             with trio.fail_after(_ANSWER_LIMIT):
-                (await self._node.peers.request(other.number, "GET", "/1.0/cluster")).metadata()
+                answer = await self._node.peers.request(other.number, "GET", "/internal/kept")
+                if answer.status == 404:  # An older version. It has applied it when it answers this.
+                    answer = await self._node.peers.request(other.number, "GET", "/1.0/cluster")
+                answer.metadata()
         except trio.TooSlowError:
             raise Unavailable(
                 f"Nothing was changed: {other.name} does not answer. Start it anew, or remove it"

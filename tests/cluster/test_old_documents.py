@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.storage.base import STATE
+from lxdnode.node.wire import keypair
 from lxdnode.raft.driver import IDLE_COMMIT
 from tests.cluster.conftest import three_running
 from tests.cluster.test_left_halfway import _PLAYED, at, follower
@@ -120,3 +121,14 @@ def test_what_was_stopped_meanwhile_does_not_start_a_second_time(three: Cluster,
         within(20, "it runs", lambda: pid_of(member))
         member.put(f"{URL}/state", {"action": "stop", "force": True})
     assert not pid_of(member)
+
+
+def test_a_key_is_not_used_before_all_have_it_on_their_disks(three: Cluster) -> None:
+    """Who starts without it refuses the leader, which alone could tell it."""
+    leader, slow, pair = three.leader(), follower(three), keypair.make()
+    with at(slow, "stall"):
+        with suppress(ApiError):
+            leader.put("/internal/certificate", {"certificate": pair.certificate, "key": pair.key})
+        slow.kill()
+    slow.start().wait_ready(25)
+    leader.put("/internal/certificate", {"certificate": pair.certificate, "key": pair.key})
