@@ -5,10 +5,11 @@ Owns which side dials and which waits; refuses to know what is sent (`node/conta
 `node/storage/volumes.py`)."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Protocol
 from urllib.parse import quote
 
-import msgspec
 import trio
 from quart.wrappers import Response
 
@@ -22,15 +23,15 @@ from lxdnode.node.containers.migrations import migrations
 from lxdnode.node.containers.records import Expanded
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.members.rules import find_member
-from lxdnode.node.migration.dial import dialled
+from lxdnode.node.migration.dial import dialled, dialled_member
 from lxdnode.node.migration.session import LIVE_NAMES, NAMES, PROCESSES, Named, Report
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.storage import volume_copies
 from lxdnode.node.store.documents import Draft
-from lxdnode.node.wire import keypair
 from lxdnode.node.wire.sockets import Sockets
 
 Work = Callable[[Operation, Named, Report], Awaitable[None]]
+Dial = Callable[[], AbstractAsyncContextManager[Named]]
 Resources = Mapping[str, list[str]] | None
 _PROGRESS = "fs_progress"
 
@@ -132,9 +133,6 @@ async def receive_container(call: Call, source: Source, wanted: rules.Wanted) ->
     own = call.parts.containers
     rules.reserve(Draft(call.node.log.state), new_id(), wanted, own.host, "")  # For its refusals, which LXD answers.
     receive, author = own.migrations.receive, call.caller.author
-    if source.type == "copy":
-        source = await _from_member(call, source, wanted.name)
-
     reserved = trio.Event()
 
     async def work(operation: Operation, sockets: Named, report: Report) -> None:
@@ -144,19 +142,21 @@ async def receive_container(call: Call, source: Source, wanted: rules.Wanted) ->
             reserved.set()
 
     resources = {"containers": [rules.url(wanted.name)]}
+    if source.type == "copy":
+        return _pull(call, "Creating container", resources, work, await _from_member(call, source, wanted.name))
     answered = _receive(call, "Creating container", resources, work, source, LIVE_NAMES if live else NAMES)
     if source.mode == "push":  # Who pulls has dialled first, which may fail.
         await reserved.wait()
     return answered
 
 
-async def _from_member(call: Call, source: Source, name: str) -> Source:
-    """Has the member that holds what is to be copied send it, without processes: what is copied goes on."""
+async def _from_member(call: Call, source: Source, name: str) -> Dial:
+    """Has the member that holds what is to be copied send it, without processes: what is copied goes on. It is known by
+    its own key: a removed member has that of the cluster."""
     view = call.node.store.view()
     container, is_snapshot, snapshot = source.source.partition("/")
     member = find_member(view, rules.owner(view, container))
-    cluster = keypair.load(call.node.directory, "cluster")
-    if member is None or cluster is None:
+    if member is None:
         raise NodeError(f"Container '{container}' is on no member of this cluster")
     path = rules.url(container) + (f"/snapshots/{quote(snapshot)}" if is_snapshot else "")
     body = {
@@ -168,13 +168,8 @@ async def _from_member(call: Call, source: Source, name: str) -> Source:
     headers = {key.decode(): value.decode() for key, value in identity_headers(call.caller)}
     answer = await call.node.peers.request(member.number, "POST", path, body, headers)
     sending = answer.metadata()
-    return msgspec.structs.replace(
-        source,
-        mode="pull",
-        operation=f"https://{member.address}/1.0/operations/{sending['id']}",
-        certificate=cluster.certificate,
-        secrets=sending["metadata"],
-    )
+    connect = partial(call.node.peers.connect, member.number)
+    return partial(dialled_member, connect, sending["id"], sending["metadata"])
 
 
 def receive_volume(call: Call, source: Origin, target: volume_copies.Target) -> Response:
@@ -195,9 +190,13 @@ def _receive(
     if source.mode == "push":
         return answer(_wait(call, description, resources, work, names))
     _check_secrets(source.secrets)
+    dial = partial(dialled, source.operation, source.secrets, source.certificate)
+    return _pull(call, description, resources, work, dial)
 
+
+def _pull(call: Call, description: str, resources: Resources, work: Work, dial: Dial) -> Response:
     async def pull(operation: Operation) -> None:
-        async with dialled(source.operation, source.secrets, source.certificate) as sockets:
+        async with dial() as sockets:
             await work(operation, sockets, operation.progress(_PROGRESS))
 
     return answer(_begin(call, description, resources, pull))

@@ -2,8 +2,8 @@
 
 Owns the dialling and the socket as `node/wire/sockets.py` describes it; refuses to know what goes over it."""
 
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
@@ -74,7 +74,7 @@ class Dialled:
 async def upgraded(stream: trio.abc.Stream, path: str) -> AsyncIterator[DialledSocket]:
     """A websocket over a stream to a member, while the block runs. NodeError with its words when it refuses."""
     try:
-        with _refusing(path), ungrouped():
+        with _refusing(path.partition("?")[0]), ungrouped():
             async with trio.open_nursery() as nursery:
                 socket = DialledSocket(await _upgrade(nursery, stream, "lxd-node", path))
                 yield socket
@@ -99,6 +99,19 @@ async def dialled(operation: str, secrets: Mapping[str, str], certificate: str) 
             for socket in sockets.values():
                 await socket.close()
             nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def dialled_member(
+    connect: Callable[[], Awaitable[trio.abc.Stream]], operation: str, secrets: Mapping[str, str]
+) -> AsyncIterator[Dialled]:
+    """As `dialled`, for the operation with an id at the member to which `connect` gives a stream."""
+    async with AsyncExitStack() as opened:
+        sockets = {}
+        for name, secret in secrets.items():
+            path = f"/1.0/operations/{operation}/websocket?secret={secret}"
+            sockets[name] = await opened.enter_async_context(upgraded(await connect(), path))
+        yield Dialled(sockets)
 
 
 @contextmanager
