@@ -23,6 +23,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.dir import driver
 from lxdnode.node import cli
 from lxdnode.node.containers.data import Data
+from lxdnode.node.containers.running import owners
 from lxdnode.node.images.images import Images
 from lxdnode.node.storage.storage import Storage
 from lxdnode.raft.driver import Driver
@@ -62,6 +63,7 @@ Images._write = lasting("image", Images._write)
 Images.reconcile = closed("purge", Images.reconcile)
 driver.Dir.delete_volume = closed("purge", driver.Dir.delete_volume)
 Storage.unmake = closed("purge", Storage.unmake)
+owners.can_map = lambda path, can=owners.can_map: not flag_of("shifts").exists() and can(path)
 Driver._sync = stalling(Driver._sync)
 cli.main()
 """

@@ -132,3 +132,20 @@ def test_a_key_is_not_used_before_all_have_it_on_their_disks(three: Cluster) -> 
         slow.kill()
     slow.start().wait_ready(25)
     leader.put("/internal/certificate", {"certificate": pair.certificate, "key": pair.key})
+
+
+def test_a_start_does_not_record_an_old_map(three: Cluster, member: Daemon) -> None:
+    """The next start would shift the files a second time."""
+    create(member, {"security.privileged": "true"})
+    member.put(f"{URL}/state", {"action": "start"})
+    member.put(f"{URL}/state", {"action": "stop", "force": True})
+    with at(member, "shifts"), forgotten(three, member):
+        member.patch(URL, {"config": {"security.privileged": "false"}})
+        start(member)
+        member.put(f"{URL}/state", {"action": "stop", "force": True})
+        shifted = member.get(URL)["config"]["volatile.last_state.idmap"]
+    with alone(three, member), suppress(ApiError):
+        start(member)
+    with suppress(ApiError):
+        member.put(f"{URL}/state", {"action": "stop", "force": True})  # What waits is reported with it.
+    assert member.get(URL)["config"]["volatile.last_state.idmap"] == shifted != "[]"

@@ -120,19 +120,18 @@ class Reports:
         event: str = "",
         *,
         started: bool = False,
-        disk_map: str | None = None,
         power: str = "",
         stateful: bool = False,
     ) -> None:
         """Commits how a container is now. While there is no quorum the host is right and the report follows later.
 
-        `disk_map`: the id map that its files are shifted by, at a start. `power`: `last_state.power`, which says
-        whether it starts with the daemon, if not by the state. `stateful`: the state of its processes is kept."""
+        `power`: `last_state.power`, which says whether it starts with the daemon, if not by the state. `stateful`: the
+        state of its processes is kept."""
         now = time.time() if started else None
         power = power or ("STOPPED" if state == STOPPED else "RUNNING")
         extra: dict[str, str | None] = {"last_state__power": power}
-        if disk_map is not None:
-            extra |= {"last_state__idmap": disk_map, "apply_template": None}
+        if started:
+            extra["apply_template"] = None
         async with self._node.locks.hold(f"report:{id}", "report"):  # Else an older one could come to an end last.
             known = self._missing.get(id) or Report(state)
             report = known.followed_by(state, event, now, extra, stateful)

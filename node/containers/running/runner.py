@@ -150,7 +150,7 @@ class Runner(LiveContainers):
         self._resources.write_cpus({other: cpus for other, cpus in chosen.items() if other != id})
         if _has_state(rootfs):
             await self.checkpoints.forget(id)
-        report = partial(self.reports.tell, id, RUNNING, event, started=True, disk_map=disk_map)
+        report = partial(self.reports.tell, id, RUNNING, event, started=True)
         if held:
             live.held = report
         else:
