@@ -154,9 +154,13 @@ class Lifecycle:
                 raise NodeError("container is running")
             await self._delete(id, author)
 
-    async def _delete(self, id: str, author: str) -> None:
+    async def _delete(self, id: str, author: str, *, as_ephemeral: bool = False) -> None:
+        def condemn(draft: Draft) -> None:
+            if as_ephemeral and not expand(draft, id).container.ephemeral:  # Old documents have said so.
+                raise NodeError("The container has stopped, and stays: it is not ephemeral any more")
+            rules.condemn(draft, id)
+
         request = f"delete container {self.runner.reports.name(id)}"
-        condemn = partial(rules.condemn, id=id)
         condemn(Draft(self._node.log.state))  # For its refusals, before MAAS gives the addresses away.
         async with self.runner.maas.changing(self._get(id), None):
             await self._node.store.transact(condemn, author=author, request=request, waits=True)
@@ -167,7 +171,7 @@ class Lifecycle:
         """Deletes a container that has stopped if it lives no longer than that; a protected one stays."""
         found = self._get(id)
         if found.container.ephemeral and not is_true(found.config.get("security.protection.delete")):
-            await self._delete(id, f"member:{self._node.member}")
+            await self._delete(id, f"member:{self._node.member}", as_ephemeral=True)
 
     # Transitions
 

@@ -23,6 +23,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.dir import driver
 from lxdnode.node import cli
 from lxdnode.node.containers.data import Data
+from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.running import owners
 from lxdnode.node.images.images import Images
 from lxdnode.node.storage.storage import Storage
@@ -30,13 +31,13 @@ from lxdnode.raft.driver import Driver
 def flag_of(step):
     return pathlib.Path(os.environ["LXD_DIR"] + "." + step)
 def lasting(step, work):
-    async def held(*arguments):
+    async def held(*arguments, **named):
         flag = flag_of(step)
         if flag.exists() and not flag.read_text():
             flag.write_text("held")
             while flag.exists():
                 await trio.sleep(0.02)
-        return await work(*arguments)
+        return await work(*arguments, **named)
     return held
 def closed(step, work):
     async def held(*arguments):
@@ -63,6 +64,7 @@ Images._write = lasting("image", Images._write)
 Images.reconcile = closed("purge", Images.reconcile)
 driver.Dir.delete_volume = closed("purge", driver.Dir.delete_volume)
 Storage.unmake = closed("purge", Storage.unmake)
+Lifecycle._delete = lasting("condemn", Lifecycle._delete)
 owners.can_map = lambda path, can=owners.can_map: not flag_of("shifts").exists() and can(path)
 Driver._sync = stalling(Driver._sync)
 cli.main()

@@ -149,3 +149,17 @@ def test_a_start_does_not_record_an_old_map(three: Cluster, member: Daemon) -> N
     with suppress(ApiError):
         member.put(f"{URL}/state", {"action": "stop", "force": True})  # What waits is reported with it.
     assert member.get(URL)["config"]["volatile.last_state.idmap"] == shifted != "[]"
+
+
+def test_what_is_not_ephemeral_any_more_stays(three: Cluster, member: Daemon) -> None:
+    """The others come back between the look at the documents and the deletion."""
+    create(member)
+    member.patch(URL, {"ephemeral": True})
+    pid = start(member)
+    with forgotten(three, member):
+        member.patch(URL, {"ephemeral": False})
+    with at(member, "condemn") as flag, alone(three, member):
+        os.kill(pid, signal.SIGKILL)
+        within(20, "it is about to be deleted", flag.read_text)
+    time.sleep(2)
+    assert member.get("/1.0/containers") == [URL]
