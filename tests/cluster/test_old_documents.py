@@ -159,7 +159,22 @@ def test_what_is_not_ephemeral_any_more_stays(three: Cluster, member: Daemon) ->
     with forgotten(three, member):
         member.patch(URL, {"ephemeral": False})
     with at(member, "condemn") as flag, alone(three, member):
+        within(20, "it is taken up", lambda: pid_of(member) == pid)
         os.kill(pid, signal.SIGKILL)
         within(20, "it is about to be deleted", flag.read_text)
     time.sleep(2)
     assert member.get("/1.0/containers") == [URL]
+
+
+def test_files_do_not_start_as_the_container_that_had_their_name(three: Cluster, member: Daemon) -> None:
+    """That one was privileged."""
+    create(member, {"security.privileged": "true", "boot.autostart": "true"})
+    with forgotten(three, member):
+        member.delete(URL)
+        create(member)
+    with alone(three, member):
+        pid = pid_of(member)
+        ids = pid and Path(f"/proc/{pid}/uid_map").read_text()
+    if pid:
+        os.kill(pid, signal.SIGKILL)
+    assert not ids

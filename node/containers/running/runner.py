@@ -23,6 +23,7 @@ from lxdnode.drivers.runtime.spawning import open_spawner
 from lxdnode.drivers.storage.base import POOLS, STATE
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import rules, volatile
+from lxdnode.node.containers.intents import check_bearer
 from lxdnode.node.containers.maas.registration import Registration
 from lxdnode.node.containers.records import FROZEN, RUNNING, Expanded, expand
 from lxdnode.node.containers.running import starting
@@ -160,6 +161,7 @@ class Runner(LiveContainers):
     async def _gather(self, id: str) -> Expanded:
         """Has what a container needs for a start in the documents and on this host. All of it may stay when the start
         fails."""
+        check_bearer(self._node.notes, id, self.reports.name(id), is_behind=self.takeover.is_behind)
         self.check_addresses(id)
         await self._fill_in(id)
         found = expand(self._node.store.view(), id)
