@@ -7,6 +7,7 @@ import socket
 import time
 import timeit
 import tracemalloc
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
@@ -36,7 +37,7 @@ from lxdnode.node.wire.tls import TLSStream
 from tests.harness.api import Client, Site, alone, routes_of
 from tests.harness.certificates import dear_chain
 from tests.harness.key_updates import KeyUpdates
-from tests.harness.loops import loop_runs
+from tests.harness.loops import heap_apart, loop_runs
 
 QUICK = 0.02
 """Seconds of the loop that no request of a stranger may take; one that is refused takes a hundredth of it."""
@@ -224,7 +225,14 @@ async def test_a_query_of_ten_thousand_fields_is_refused(tmp_path: Path) -> None
 
 
 def alive(kind: type) -> int:
-    return sum(isinstance(one, kind) for one in gc.get_objects())
+    return sum(type(one) is kind for one in gc.get_objects())
+
+
+@pytest.fixture
+def young() -> Iterator[None]:
+    """`alive` neither counts nor goes through what earlier tests have left."""
+    with heap_apart():
+        yield
 
 
 async def connect_silently(site: Site) -> socket.socket:
@@ -235,6 +243,7 @@ async def connect_silently(site: Site) -> socket.socket:
     return client
 
 
+@pytest.mark.usefixtures("young")
 async def test_who_hangs_up_or_speaks_no_tls_leaves_nothing_in_memory(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         gc.collect()
