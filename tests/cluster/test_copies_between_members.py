@@ -32,7 +32,7 @@ async def serve(near):
                 near, far = trio.SSLStream(near, shown, server_side=True), trio.SSLStream(far, asking)
             nursery.start_soon(carry, near, far)
             nursery.start_soon(carry, far, near)
-    except Exception:
+    except Exception:  # One connection that ends must not end the attacker.
         pass
 
 async def main():

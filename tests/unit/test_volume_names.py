@@ -58,6 +58,7 @@ class Played(Ceph):
     async def _nothing(self, *arguments: object) -> None:
         """No file system is there."""
 
+    # One function stands for three signatures.
     _mount = _unmount = set_quota = _nothing  # type: ignore[assignment]
 
 
@@ -238,6 +239,7 @@ async def test_a_volume_that_has_left_the_member_is_not_renamed_there(place: Pla
 async def test_a_rename_waits_for_what_the_daemon_before_has_left(place: Place) -> None:
     """It would take the place of that one's note, or judge it by old documents."""
     id = await place.make(place.one, "a")
+    # This node is a plain namespace, whatever its type says.
     place.one._node.until_ready = _fail  # type: ignore[method-assign]
     with pytest.raises(DriverError):
         await place.one.rename("p", id, "x", "test")
