@@ -9,7 +9,9 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -106,9 +108,9 @@ class Daemon:
     def start(self, *options: str) -> "Daemon":
         """Starts the process; `wait_ready` waits for it. Its output goes to DIRECTORY.log."""
         self.directory.mkdir(mode=0o711, parents=True, exist_ok=True)
-        with open(f"{self.directory}.log", "ab") as output:
+        with open(f"{self.directory}.log", "ab") as output, self._inhabited() as inhabit:
             self.process = subprocess.Popen(
-                [*self._inhabit(), *self.program, "daemon", "--verbose", *options],
+                [*inhabit, *self.program, "daemon", "--verbose", *options],
                 env=self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -117,15 +119,27 @@ class Daemon:
             )
         return self
 
-    def _inhabit(self) -> list[str]:
-        """What to put before the daemon. While containers or helpers of the one before live on, it has the mounts of
-        that one, as on a machine."""
-        if self.host is None:
-            return []
-        for pid in processes_of(self.directory):
-            if Path(f"/proc/{pid}/root/{self.directory}").exists():  # In a container it is not.
-                return ["nsenter", "-t", str(pid), "--mount", "--net", "--"]
-        return self.host.inhabit
+    @contextmanager
+    def _inhabited(self) -> Iterator[list[str]]:
+        """What to put before the daemon that the block starts. While containers or helpers of the one before live on,
+        it has the mounts of that one, as on a machine. They are held open for it: a helper may end at any moment."""
+        for pid in processes_of(self.directory) if self.host else ():
+            with ExitStack() as stack:
+                try:
+                    mounts, net = (stack.enter_context(open(f"/proc/{pid}/ns/{kind}", "rb")) for kind in ("mnt", "net"))
+                    os.stat(f"/proc/{pid}/root/{self.directory}")  # In a container it is not.
+                except OSError:
+                    continue
+                own = f"/proc/{os.getpid()}/fd"
+                yield ["nsenter", f"--mount={own}/{mounts.fileno()}", f"--net={own}/{net.fileno()}", "--"]
+                within(10, "the daemon has those mounts", partial(self._has_entered, mounts.fileno()))
+                return
+        yield self.host.inhabit if self.host else []
+
+    def _has_entered(self, mounts: int) -> bool:
+        assert self.process is not None
+        ended = self.process.poll() is not None
+        return ended or os.path.samestat(os.stat(f"/proc/{self.process.pid}/ns/mnt"), os.fstat(mounts))
 
     def wait_ready(self, seconds: float = 15) -> "Daemon":
         """Waits until it answers as to a trusted client, `unhurried`; says why when it ended instead."""
