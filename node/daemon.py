@@ -50,6 +50,7 @@ from lxdnode.node.server.configuration import Configuration
 from lxdnode.node.server.description import Facts
 from lxdnode.node.server.endpoints import Endpoints, Listener
 from lxdnode.node.storage.storage import Storage
+from lxdnode.node.store.bookmark import read_bookmark
 from lxdnode.node.store.store import Store
 from lxdnode.node.version import VERSION
 from lxdnode.node.wire import keypair
@@ -97,6 +98,7 @@ class _Daemon:
         self._group = grp.getgrnam(group).gr_gid if group else None
         self._events = events
         self._peers: Peers | None = None
+        self._host_may_change = trio.Event()
 
     async def main(self) -> None:
         """The daemon's life: parts, store, API, host, then whatever comes until a signal."""
@@ -110,7 +112,12 @@ class _Daemon:
                 network = TlsListener(node.shown, node.own, self._authority())
                 parts = self._assemble(node, sessions, network)
                 server = Server(create_app(parts), protocol.serve)
-                sessions.followers = (*_followers(parts), server.end_distrusted, partial(debug.follow, node))
+                sessions.followers = (
+                    *_followers(parts),
+                    *(partial(self._on_host, follower) for follower in _host_followers(parts)),
+                    server.end_distrusted,
+                    partial(debug.follow, node),
+                )
                 await nursery.start(network.run, server, parts.cluster.serve_raft)
                 await nursery.start(serve_unix, server, listening)
                 nursery.start_soon(self._start_host, parts, sessions)
@@ -140,7 +147,7 @@ class _Daemon:
         """The log of this member: a damaged one is fetched from the others, if there are any."""
         place = refetch.place_of(Notes(self._directory / "notes"))
         try:
-            return await sessions.open(own, first=place is None)
+            return await sessions.open(own, first=place is None, bookmark=read_bookmark(self._directory))
         except NewerFormat:
             raise
         except (Damaged, FileNotFoundError) as error:
@@ -202,6 +209,10 @@ class _Daemon:
             recorded = trio.Event()
             await nursery.start(self._record_start, parts.node, recorded)
             sessions.follow()
+            if parts.node.bookmark.is_ahead and not recorded.is_set():
+                logger.warning("the documents are older than the host, which stays as it is until there is a majority")
+                await parts.containers.boot.refuse_until(recorded)
+            self._host_may_change.set()
             for noun in (parts.storage, parts.networks):
                 await noun.start()
             nursery.start_soon(memory.collect)
@@ -209,6 +220,10 @@ class _Daemon:
             await nursery.start(parts.containers.run, recorded, serve_guest)
             await parts.images.finish()
             parts.node.ready.set()
+
+    async def _on_host(self, follower: Follower, own: Log) -> None:
+        await self._host_may_change.wait()
+        await follower(own)
 
     async def _record_start(
         self, node: Node, recorded: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
@@ -256,8 +271,6 @@ class _Daemon:
 def _followers(parts: Parts) -> tuple[Follower, ...]:
     """What happens as the log applies."""
     node = parts.node
-    nouns = (parts.endpoints, parts.storage, parts.networks, parts.images, parts.containers)
-    loop = Loop([reconciler for noun in nouns for reconciler in noun.reconcilers()])
     return (
         partial(parts.events.follow, parts.history),
         parts.feeds.run,
@@ -271,9 +284,17 @@ def _followers(parts: Parts) -> tuple[Follower, ...]:
         partial(refetch.keep_note, node.notes),
         parts.endpoints.warn,
         parts.endpoints.keep_key_apart,
-        loop.run,
+        Loop(parts.endpoints.reconcilers()).run,
         node.arrears.run,
-        partial(parts.storage.fullness.watch, node.ready),
+    )
+
+
+def _host_followers(parts: Parts) -> tuple[Follower, ...]:
+    """Those that change pools, networks, images or containers."""
+    nouns = (parts.storage, parts.networks, parts.images, parts.containers)
+    return (
+        Loop([reconciler for noun in nouns for reconciler in noun.reconcilers()]).run,
+        partial(parts.storage.fullness.watch, parts.node.ready),
         parts.updates.keep,
         parts.storage.tend,
         parts.storage.volumes.snapshots.expire,

@@ -5,7 +5,7 @@ intents"): a small file each, written whole and synced. Refuses to know what is 
 
 import ctypes
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
@@ -49,14 +49,17 @@ class Notes:
     """Notes in `directory`, as KIND/NAME files of msgpack. Calls are synchronous: a note is a few hundred bytes, and
     writing it costs one sync of the disk (0.3 ms), which the work that follows depends on."""
 
-    def __init__(self, directory: Path) -> None:
-        """For the daemon alone: what its predecessor left half written is removed."""
+    def __init__(self, directory: Path, before_change: Callable[[], None] = lambda: None) -> None:
+        """For the daemon alone: what its predecessor left half written is removed. `before_change` is called before a
+        note is written or removed."""
         self._directory = directory
+        self._before_change = before_change
         for unfinished in directory.glob("*/.*"):
             unfinished.unlink()
 
     def put(self, kind: str, name: str, note: msgspec.Struct) -> None:
         """Writes a note durably in place of the one before."""
+        self._before_change()
         folder = self._directory / kind
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         temporary, final = folder / f".{name}", folder / name
@@ -87,9 +90,9 @@ class Notes:
     def delete(self, kind: str, name: str, *, durably: bool = False) -> None:
         """Removes a note; one that is not there is fine. It may be back after a power cut, and is looked at again then,
         unless it is removed `durably`: that is for work that would destroy newer data if it were repeated."""
-        try:
-            (self._directory / kind / name).unlink()
-        except FileNotFoundError:
+        if not (path := self._directory / kind / name).exists():
             return
+        self._before_change()
+        path.unlink(missing_ok=True)
         if durably:
             sync_folder(self._directory / kind)

@@ -19,6 +19,7 @@ from lxdnode.node.members.trust import Logins, Trust
 from lxdnode.node.operations.operations import Operations
 from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.arrears import Arrears
+from lxdnode.node.store.bookmark import Bookmarker
 from lxdnode.node.store.documents import Draft
 from lxdnode.node.store.store import Store
 from lxdnode.node.wire.keypair import KeyPair
@@ -118,7 +119,12 @@ class Node:
     @cached_property
     def notes(self) -> Notes:
         """Durable facts of this host alone."""
-        return Notes(self.directory / "notes")
+        return Notes(self.directory / "notes", self.bookmark.move_now)
+
+    @cached_property
+    def bookmark(self) -> Bookmarker:
+        """To be moved before this host is changed by the documents, unless a note is written for that."""
+        return Bookmarker(self.directory, self.store)
 
     def become(self, log: Log, member: int) -> None:
         """Goes on with another log as the store, under the number that this server has there."""

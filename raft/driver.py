@@ -15,7 +15,7 @@ from lxdnode.raft.disk import Disk, is_full
 from lxdnode.raft.election import Election
 from lxdnode.raft.guard import Guard
 from lxdnode.raft.halt import Halt
-from lxdnode.raft.journal import FOUND, SEGMENT_LIMIT, Batch
+from lxdnode.raft.journal import FOUND, SEGMENT_LIMIT, Batch, Bookmark
 from lxdnode.raft.liveness import Liveness
 from lxdnode.raft.proposals import Full, Proposals, Unreachable
 from lxdnode.raft.reads import Reads
@@ -53,6 +53,7 @@ class Driver:
         off: Collection[str] = (),
         copy_until: int = 0,
         clock: Callable[[], float] = lambda: 0.0,
+        bookmark: Bookmark | None = None,
     ) -> None:
         """`copy_until`: the log is a copy in the place of a lost one; before it holds this index it neither stands
         nor votes. `clock` is the wall clock, which decides nothing: it is compared with the others'."""
@@ -62,6 +63,7 @@ class Driver:
         self._journal_worker, self._snapshot_worker = journal_worker, snapshot_worker
         self.journal, self._segments = segments.load(disk, limits.segment_bytes)
         self.state, found = self._load_snapshot()
+        self.journal.recall(bookmark)
         self.recent = Recent(self.state.index)
         sizes = limits.history_segment_bytes, limits.history_bytes
         self.archive = Archive(disk, snapshot_worker, self.state.index, *sizes)

@@ -27,6 +27,14 @@ class Identity(msgspec.Struct, frozen=True):
     member: int
 
 
+class Bookmark(msgspec.Struct, frozen=True):
+    """An entry that was applied. Who keeps it beside the log can have a start apply as much again."""
+
+    identity: Identity
+    index: int
+    term: int
+
+
 class Head(msgspec.Struct, frozen=True):
     """How a segment begins: what is true at a committed index, so that the segments before it can go.
 
@@ -215,6 +223,18 @@ class Journal:
             self._restart(index, term, members)
             self._reset, self._changes = Reset(index, term, members), []
         self.commit = max(self.commit, index)
+
+    def bookmark(self, applied: int) -> Bookmark | None:
+        """Of the entry at an index. None for the only voter, whose start applies all that it has on its disk."""
+        term = self.term_at(applied)
+        assert term is not None
+        is_alone = self.members.voters == (self.identity.member,) and applied <= self.durable
+        return None if is_alone else Bookmark(self.identity, applied, term)
+
+    def recall(self, bookmark: Bookmark | None) -> None:
+        """A log that holds an entry that was applied is committed up to there (Raft, 5.3)."""
+        if bookmark and bookmark.identity == self.identity and self.term_at(bookmark.index) == bookmark.term:
+            self.commit = max(self.commit, bookmark.index)
 
     # What the disk is told, and what it has told.
 

@@ -18,7 +18,7 @@ from lxdnode.raft.core import Message
 from lxdnode.raft.disk import Directory
 from lxdnode.raft.driver import LATE, Driver
 from lxdnode.raft.errors import NotProposed, Stale
-from lxdnode.raft.journal import Identity
+from lxdnode.raft.journal import Bookmark, Identity
 from lxdnode.raft.lateness import Lateness
 from lxdnode.raft.past import Past
 from lxdnode.raft.proposals import Result
@@ -43,13 +43,17 @@ class Log:
     off: ClassVar[frozenset[str]] = frozenset()
 
     def __init__(
-        self, directory: Path, dial: Dial | None = None, limits: Limits | None = None, copy_until: int = 0
+        self,
+        directory: Path,
+        dial: Dial | None = None,
+        limits: Limits | None = None,
+        copy_until: int = 0,
+        bookmark: Bookmark | None = None,
     ) -> None:
         """Opens what `directory` holds; raises framing.Damaged, with a message that says how to go on.
 
         `dial(member)` gives a stream to a member, or raises OSError or trio.BrokenResourceError; without it links come
-        by `serve` alone.
-        """
+        by `serve` alone. The first step applies all up to a `bookmark`, if the log holds its entry."""
         self._disk = Directory(directory, sync="sync" not in self.off)
         self._workers = ThreadWorker("raft journal"), ThreadWorker("raft snapshot")
         self._ends_well = self._closed = False
@@ -66,6 +70,7 @@ class Log:
                 off=self.off,
                 copy_until=copy_until,
                 clock=time.time,
+                bookmark=bookmark,
             )
         except BaseException:
             self._close()
@@ -85,24 +90,24 @@ class Log:
         cls, directory: Path, *, cluster: str, initial: Transaction, member: int = 1, dial: Dial | None = None
     ) -> Self:
         """A new cluster of one voter, whose first entry is `initial`: it must contain the document of that member.
-
-        FileExistsError if there is a log already.
-        """
+        FileExistsError if there is a log already."""
         first = apply(State(), 1, [initial]).state
         if membership.configuration(first) != Members((member,)):
             raise ValueError(f"the first transaction must make member {member}, and only it, a voter")
-        _create(directory, Identity(cluster, 1, member), Members((member,)), encode(initial))
+        segments.create_in(directory, Identity(cluster, 1, member), Members((member,)), encode(initial))
         return cls(directory, dial)
 
     @classmethod
-    def open(cls, directory: Path, dial: Dial | None = None, limits: Limits | None = None) -> Self:
+    def open(
+        cls, directory: Path, dial: Dial | None = None, limits: Limits | None = None, bookmark: Bookmark | None = None
+    ) -> Self:
         """The log that `directory` holds; FileNotFoundError if there is none."""
-        return cls(directory, dial, limits)
+        return cls(directory, dial, limits, bookmark=bookmark)
 
     @classmethod
     def join(cls, directory: Path, *, cluster: str, member: int, epoch: int = 1, dial: Dial | None = None) -> Self:
         """An empty log that will receive everything as a learner, from the members that link to it."""
-        _create(directory, Identity(cluster, epoch, member), Members(), None)
+        segments.create_in(directory, Identity(cluster, epoch, member), Members(), None)
         return cls(directory, dial)
 
     @classmethod
@@ -122,7 +127,7 @@ class Log:
         `term` and `index` are of that commit or later: until the log holds `index` this member must not be restarted
         on it, since the configurations before it say that it votes (raft/DESIGN.md, "A member that lost its log").
         """
-        _create(directory, identity, Members((), tuple(sorted(others))), None, lost_term=term)
+        segments.create_in(directory, identity, Members((), tuple(sorted(others))), None, lost_term=term)
         return cls(directory, dial, copy_until=index)
 
     # What others call.
@@ -160,8 +165,7 @@ class Log:
         """Return when all that was committed anywhere before this call is applied here; else raise Stale.
 
         At once when no majority can be reached, or this program cannot apply it, unless the caller has all the time
-        (`caught_up`).
-        """
+        (`caught_up`)."""
         if timeout < float("inf") and (self._driver.missing or self._driver.halt.is_on):
             raise Stale(self.state.index)
         arrived = trio.Event()
@@ -281,6 +285,10 @@ class Log:
         """How much of the log this member holds, committed or not."""
         return Position(self._driver.journal.last_term, self._driver.journal.last)
 
+    def bookmark(self) -> Bookmark | None:
+        """Of the applied state, for `open`; None when a start applies that much without one."""
+        return self._driver.journal.bookmark(self.state.index)
+
     def back_up(self) -> Iterator[bytes]:
         """The applied state as a file (`recovery.read_backup`), a frame at a time."""
         return back_up(self.identity, self._driver.journal, self.state)
@@ -387,13 +395,3 @@ class Log:
             self._disk.close()
             self._closed = True
             self._advanced.set()
-
-
-def _create(
-    directory: Path, identity: Identity, members: Members, initial: bytes | None, *, lost_term: int = 0
-) -> None:
-    disk = Directory(directory)
-    try:
-        segments.create(disk, identity, members, initial, lost_term=lost_term)
-    finally:
-        disk.close()

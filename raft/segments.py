@@ -2,10 +2,13 @@
 
 Owns their names, sizes, torn ends and removal; refuses to judge what the records say."""
 
+from contextlib import closing
+from pathlib import Path
+
 import msgspec
 
 from lxdnode.raft import transaction
-from lxdnode.raft.disk import Disk, Tail, discard, read_needed
+from lxdnode.raft.disk import Directory, Disk, Tail, discard, read_needed
 from lxdnode.raft.framing import Damaged, NewerFormat, continues, is_torn, payloads
 from lxdnode.raft.journal import FORMAT, SEGMENT_LIMIT, Batch, Head, Identity, Journal, Record, decode, encode
 from lxdnode.raft.transaction import LEVEL, Members
@@ -83,6 +86,14 @@ def create(
         journal = Journal(head)
         journal.add(transaction.pack([initial], transaction.decode(initial).level), FIRST_INDEX + 1, 1)
         files.write(journal.take())
+
+
+def create_in(
+    directory: Path, identity: Identity, members: Members, initial: bytes | None, *, lost_term: int = 0
+) -> None:
+    """As `create`, in a directory of the host."""
+    with closing(Directory(directory)) as disk:
+        create(disk, identity, members, initial, lost_term=lost_term)
 
 
 def exists(disk: Disk) -> bool:

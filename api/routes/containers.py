@@ -327,7 +327,7 @@ async def change_state(call: Call) -> Response:
     action = _ACTIONS.get(body.action)
     if action is None:
         raise Invalid(f"unknown action {body.action}")
-    await call.parts.containers.boot.may_start.wait()
+    await call.parts.containers.boot.until_allowed()
     return begin(call, action.description, here.name, lambda _op: action.run(call.parts.containers, here.id, body))
 
 

@@ -16,7 +16,7 @@ from lxdnode.node.members.members import OWN_PROGRAM
 from lxdnode.node.wire.keypair import KeyPair
 from lxdnode.raft import recovery
 from lxdnode.raft.framing import Damaged
-from lxdnode.raft.journal import Identity
+from lxdnode.raft.journal import Bookmark, Identity
 from lxdnode.raft.log import Log
 
 Follower = Callable[[Log], Awaitable[None]]
@@ -79,12 +79,12 @@ class Sessions:
         self.followers: tuple[Follower, ...] = ()
         self.current: Session
 
-    async def open(self, own: KeyPair, *, first: bool) -> Log:
+    async def open(self, own: KeyPair, *, first: bool, bookmark: Bookmark | None = None) -> Log:
         """Opens the store; at the `first` start of a server makes one of a single member, when there is none.
 
         Damaged, or FileNotFoundError, for a store that cannot be started on."""
         create = first and not self._store.exists()
-        log = self._create(self._store, own, {}) if create else Log.open(self._store, self._dial)
+        log = self._create(self._store, own, {}) if create else Log.open(self._store, self._dial, bookmark=bookmark)
         await trio.to_thread.run_sync(self._clear, log.identity)
         self.current = await self._started(log)
         return log

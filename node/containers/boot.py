@@ -11,7 +11,7 @@ import trio
 from lxdnode.drivers.config import is_false, is_true, parse_integer
 from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.records import CONTAINERS, STOPPED, Expanded, expand
-from lxdnode.node.errors import NodeError
+from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.node import Node
 
 logger = structlog.get_logger(__name__)
@@ -21,15 +21,37 @@ stored processes, can have a start take for ever."""
 
 
 class Boot:
-    """`may_start`: what runs here is known, and containers may start and stop. `done`: all that start with the daemon
-    have done so, or failed, or keep the next ones waiting no longer."""
+    """`done`: all that start with the daemon have done so, or failed, or keep the next ones waiting no longer."""
 
     def __init__(self, node: Node, containers: Lifecycle) -> None:
         self._node = node
         self._containers = containers
-        self.may_start = trio.Event()
+        self._allowed, self._decided = trio.Event(), trio.Event()
+        self._is_refused = False
         self.done = trio.Event()
         self._queued: set[str] = set()
+
+    def allow(self) -> None:
+        """What runs here is known: clients may start and stop containers."""
+        self._allowed.set()
+        self._decided.set()
+
+    async def refuse_until(self, recorded: trio.Event) -> None:
+        """Waits for the record of this start, for documents that are older than the host."""
+        self._is_refused = True
+        self._decided.set()
+        await recorded.wait()
+        self._is_refused = False
+
+    async def until_allowed(self) -> None:
+        """Returns once clients may start and stop containers. Unavailable while that takes a majority."""
+        await self._decided.wait()
+        if self._is_refused:
+            raise Unavailable(
+                "Nothing was changed: the store of this member lacks the last changes that it has carried out. Its "
+                "containers stay as they are until a majority of the cluster is there: start the other members"
+            )
+        await self._allowed.wait()
 
     async def start_due(self, chosen: Callable[[str], bool]) -> None:
         """Starts what is to start with the daemon, in order; a failure is logged and the next one goes on. What an
@@ -51,7 +73,7 @@ class Boot:
 
     async def _start(self, one: Expanded, ended: trio.Event) -> None:
         try:
-            now = self._containers.runner.reports.as_reported(one.id)  # It may have been chosen by old documents.
+            now = self._containers.runner.reports.as_reported(one.id)  # It may have changed while others started.
             if now.container.member == self._node.member and _starts_with_daemon(now):
                 await self._containers.start(one.id, stateful=now.status.stateful)
         except Exception as error:  # Whatever it is: the others start, and so does the daemon.

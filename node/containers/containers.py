@@ -52,25 +52,23 @@ class Containers(Lifecycle):
         """Looks after the containers until cancelled; the API may make and change some once this has started.
 
         `recorded`: the cluster knows of this start. What a daemon of before has begun is finished or undone then, since
-        that takes a quorum. Until then all other containers start and stop as ever, by documents that may be old: so
-        all are looked at again. `serve_guest`: see `Runner.run`."""
-        takeover = self.runner.takeover
+        that takes a quorum. Until then all other containers start and stop as ever. `serve_guest`: see `Runner.run`."""
+        takeover, began_alone = self.runner.takeover, not recorded.is_set()
         async with trio.open_nursery() as nursery:
-            takeover.is_behind = not recorded.is_set()
             await nursery.start(self.runner.run, serve_guest)
             held = None if recorded.is_set() else unfinished(self._node.notes)
             if held is not None:
-                self.boot.may_start.set()
+                self.boot.allow()
                 if not self._node.log.is_removed:  # Else its containers may run elsewhere by now.
                     nursery.start_soon(self.boot.start_due, lambda id: id not in held)
                 await recorded.wait()
-            if takeover.is_behind:
-                await takeover.look_again(self.runner.take_up)
+            if began_alone:
+                await takeover.report_stopped()
             await self._finish(nursery)
             nursery.start_soon(logs.keep, self._node)
             nursery.start_soon(logs.shorten, self._node)
             task_status.started()
-            self.boot.may_start.set()
+            self.boot.allow()
             await self.boot.start_due(lambda id: held is None or id in held or id not in takeover.have_run)
             self.boot.done.set()
 

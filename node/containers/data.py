@@ -18,7 +18,7 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import intents, names, source
 from lxdnode.node.containers.backups.files import remove as remove_backups
-from lxdnode.node.containers.intents import BEARERS, VOLUMES, Bearer, SnapshotWork, VolumeWork, check_owners
+from lxdnode.node.containers.intents import VOLUMES, SnapshotWork, VolumeWork, check_owners
 from lxdnode.node.containers.records import BACKUPS, CONTAINERS, SNAPSHOTS, Container, Expanded, Snapshot, expand
 from lxdnode.node.containers.running.runner import Runner
 from lxdnode.node.containers.snapshots.pauses import pause
@@ -69,7 +69,6 @@ class Data:
         async with Undo() as undo:
             undo.add("remove the intent", self.forget_intent, found.id)
             undo.add(f"remove {volume}", self.remove, container, snapshots)
-            self._node.notes.put(BEARERS, found.name, Bearer(found.id))
             await self._fill(found, origin)
             if root_size(found):  # A new volume has no limit that would have to be lifted.
                 await self.limit(found)
@@ -142,7 +141,6 @@ class Data:
         """Removes what a container has on this host, with the snapshots of these names, but its logs, which stay for a
         while."""
         await self._storage.delete_container(container.pool, container.name, snapshots)
-        self._node.notes.delete(BEARERS, container.name)
         await trio.to_thread.run_sync(self._runner.forget, container.name)
 
     async def take(self, container: Container, snapshots: Iterable[str]) -> None:
@@ -157,7 +155,6 @@ class Data:
         if self._storage.shared.has(container.pool):
             await self._storage.shared.release(container.pool, container.name, snapshots)
             self._storage.unlink(container.name)
-            self._node.notes.delete(BEARERS, container.name)
             self._storage.snapshots.link(container.pool, container.name)
             await trio.to_thread.run_sync(self._runner.forget, container.name)
         else:
@@ -196,7 +193,6 @@ class Data:
     async def rename(self, id: str, pool: str, old: str, new: str) -> None:
         """Renames volumes and logs; nothing when they bear the new name already. `forget_intent` follows."""
         self._node.notes.put(VOLUMES, id, VolumeWork("rename", pool, old, new))
-        self._node.notes.put(BEARERS, new, Bearer(id))
         await self._storage.rename_container(pool, old, new)
         for snapshot in self.snapshots(id):
             await self._storage.snapshots.rename(pool, (old, snapshot), (new, snapshot))

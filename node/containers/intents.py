@@ -60,24 +60,6 @@ class Move(msgspec.Struct):
     operation: str = ""
 
 
-BEARERS = "bearers"
-
-
-class Bearer(msgspec.Struct):
-    """Whose files lie under a name, which is that of the note. It is no intent, and stays as long as they do."""
-
-    id: str
-
-
-def check_bearer(notes: Notes, id: str, name: str, *, is_behind: bool) -> None:
-    """Unavailable when documents that may be old would have another container's files start with this one's rights.
-    Current ones are right: they may have given the files another id (`lxd-node adopt`)."""
-    if notes.get(BEARERS, name, Bearer) not in (None, Bearer(id)):
-        if is_behind:
-            raise Unavailable(f"Only a majority of the cluster can say which container has the name {name} by now")
-        notes.put(BEARERS, name, Bearer(id))
-
-
 def unfinished(notes: Notes) -> set[str]:
     """The ids of the containers with which a daemon of before has begun something that is not finished."""
     begun = {id for kind in (CHECKPOINTS, VOLUMES, MOVES, SHIFTS) for id in notes.names(kind)}

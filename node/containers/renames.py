@@ -12,7 +12,7 @@ import msgspec
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import names, rules
 from lxdnode.node.containers.data import Data
-from lxdnode.node.containers.intents import BEARERS, VOLUMES, Bearer, check_name_unused
+from lxdnode.node.containers.intents import VOLUMES, check_name_unused
 from lxdnode.node.containers.records import CONTAINERS, SNAPSHOTS, Expanded
 from lxdnode.node.containers.running.runner import Runner
 from lxdnode.node.durable import left_work
@@ -61,8 +61,6 @@ class Renames:
             async with self._runner.maas.changing(found, renamed):
                 await write(partial(rules.rename, id=id, new=new), undo=undo)
         self._data.forget_intent(id)
-        if self._node.notes.get(BEARERS, old, Bearer) == Bearer(id):  # Else the name has its next one already.
-            self._node.notes.delete(BEARERS, old)
 
     async def take_back(self, id: str) -> None:
         """Ends a rename that could not be taken back when it failed; for who holds the container."""

@@ -97,6 +97,7 @@ class Keeper(ABC, Generic[D]):
         part = record.part(self._node.member)
         try:
             self._check_place(id, record)
+            await self._node.bookmark.move()
             config = await self.make(record)
         except Exception as error:
             # Whatever it is, the request that waits has to learn it; what nobody foresaw is logged by the loop.

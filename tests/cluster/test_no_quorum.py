@@ -23,8 +23,6 @@ def lonely(cluster: Cluster, image: bytes) -> Iterator[Daemon]:
     first.post("/1.0/containers?target=m1", {"name": "alone", "source": source})
     change(first, "start")
     change(first, "stop")
-    # Without a quorum, a daemon that starts may not know that its last entry is committed.
-    first.patch("/1.0/containers/alone", {"description": "after its stop"})
     for member in others:
         member.kill()
     try:
@@ -114,7 +112,6 @@ def test_a_member_that_starts_without_a_quorum_does_the_same(cluster: Cluster, l
 def test_what_was_stopped_without_a_quorum_does_not_start_with_the_daemon(cluster: Cluster, lonely: Daemon) -> None:
     bring_back(others := cluster.members[1:])
     change(lonely, "start")
-    lonely.patch("/1.0/containers/alone", {"description": "after its start"})
     for member in others:
         member.kill()
     within(10, "it is alone", lambda: lonely.get("/internal/cluster/status")["missing"])

@@ -11,6 +11,7 @@ import pytest
 
 from lxdnode.drivers.storage.base import STATE
 from lxdnode.node.wire import keypair
+from lxdnode.raft import recovery
 from lxdnode.raft.driver import IDLE_COMMIT
 from tests.cluster.conftest import three_running
 from tests.cluster.test_left_halfway import _PLAYED, at, follower
@@ -89,6 +90,37 @@ def test_a_start_that_they_lack_counts_once_the_others_are_back(three: Cluster, 
     assert member.get(f"{URL}/state")["status"] == wanted
 
 
+def test_what_was_done_right_before_all_fell_is_known_to_who_starts_alone(three: Cluster, member: Daemon) -> None:
+    """Its log has the entries, but not that they are committed."""
+    create(member, {"security.privileged": "true", "boot.autostart": "true"})
+    member.patch(URL, {"config": {"security.privileged": "false"}})
+    last = member.get("/internal/cluster/standing")["index"]
+    within(10, "its disk has that", lambda: recovery.read(member.directory / "raft").position.index >= last)
+    for one in three.members:
+        one.kill()
+    with alone(three, member):
+        pid = within(20, "it starts with its daemon", lambda: pid_of(member))
+        assert Path(f"/proc/{pid}/uid_map").read_text().split()[1] != "0"
+
+
+def test_who_lacks_what_it_has_done_leaves_its_host_alone_and_says_so(three: Cluster, member: Daemon) -> None:
+    """The disk that was taken from the container is not plugged again, at the second start either."""
+    create(member)
+    member.patch(URL, {"devices": {"d": {"type": "disk", "source": "/usr/share", "path": "/mnt/d"}}})
+    pid = start(member)
+    with forgotten(three, member):
+        member.put(URL, {**member.get(URL), "devices": {}})
+    member.start().wait_ready_without_quorum()
+    within(20, "it waits", lambda: "older than the host" in member.output())
+    member.kill()
+    with alone(three, member):
+        with pytest.raises(ApiError, match="start the other members") as refused:
+            member.put(f"{URL}/state", {"action": "stop", "force": True})
+        mounts = Path(f"/proc/{pid}/mountinfo").read_text()
+    assert refused.value.code == 503 and " /mnt/d " not in mounts
+    assert pid_of(member) == pid
+
+
 def test_a_running_container_that_they_lack_is_taken_up(three: Cluster, member: Daemon) -> None:
     with forgotten(three, member):
         create(member)
@@ -152,12 +184,14 @@ def test_a_start_does_not_record_an_old_map(three: Cluster, member: Daemon) -> N
 
 
 def test_what_is_not_ephemeral_any_more_stays(three: Cluster, member: Daemon) -> None:
-    """The others come back between the look at the documents and the deletion."""
+    """A full disk has kept the bookmark behind. The others come back between the look at the documents and the
+    deletion."""
     create(member)
     member.patch(URL, {"ephemeral": True})
     pid = start(member)
     with forgotten(three, member):
         member.patch(URL, {"ephemeral": False})
+    (member.directory / "bookmark").unlink()
     with at(member, "condemn") as flag, alone(three, member):
         within(20, "it is taken up", lambda: pid_of(member) == pid)
         os.kill(pid, signal.SIGKILL)

@@ -15,6 +15,7 @@ from lxdnode.node.node import Locks
 from lxdnode.node.profiles import rules as profile_rules
 from lxdnode.node.profiles.records import Profile
 from lxdnode.node.storage.records import KIND, POOLS, Pool
+from lxdnode.node.store.bookmark import Bookmarker
 from lxdnode.node.store.documents import Draft
 from lxdnode.node.store.store import Store
 from tests.harness.logs import Cluster, within
@@ -38,7 +39,7 @@ async def test_a_container_that_runs_again_is_not_reported_stopped(tmp_path: Pat
     await cluster.found(1)
     assert cluster.leader is not None
     store, notes = Store(cluster.leader, 1), Notes(tmp_path / "notes")
-    node: Any = SimpleNamespace(store=store, notes=notes, locks=Locks(), member=1)
+    node: Any = SimpleNamespace(store=store, notes=notes, locks=Locks(), member=1, bookmark=Bookmarker(tmp_path, store))
     await store.transact(_make, author="test", request="create")
     reports = Reports(node, {"again": RUNNING, "gone": STOPPED}.__getitem__)
     reports.start(nursery)

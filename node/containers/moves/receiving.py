@@ -21,7 +21,7 @@ from lxdnode.drivers.storage import stream
 from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers.data import root_size
-from lxdnode.node.containers.intents import BEARERS, MOVES, Bearer, Move, check_name_unused
+from lxdnode.node.containers.intents import MOVES, Move, check_name_unused
 from lxdnode.node.containers.moves import passes
 from lxdnode.node.containers.moves import rules as move_rules
 from lxdnode.node.containers.moves.endings import Endings
@@ -124,7 +124,6 @@ class Receiving(Endings):
         await self._check(id, request, pool, snapshots)
         check_name_unused(self._node.notes, id, pool, request.name)
         self._node.notes.put(MOVES, id, Move("receive", pool, request.name, snapshots, operation=request.operation))
-        self._node.notes.put(BEARERS, request.name, Bearer(id))
         await self._fetch(id, request, pool, snapshots)
         await self._data.set_quota(msgspec.structs.replace(container, name=request.name), root_size(found))
         self._begun[id] = request.operation

@@ -163,6 +163,7 @@ class Reports:
             await self.transact(report.describe(self.name(id)), write)
         except NotFound:
             logger.info("a container is gone before its state was reported", container=self.name(id))
+        await self._node.bookmark.move()
         self._node.notes.delete(UNREPORTED, id)
         self._missing.pop(id, None)
 

@@ -23,7 +23,6 @@ from lxdnode.drivers.runtime.spawning import open_spawner
 from lxdnode.drivers.storage.base import POOLS, STATE
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import rules, volatile
-from lxdnode.node.containers.intents import check_bearer
 from lxdnode.node.containers.maas.registration import Registration
 from lxdnode.node.containers.records import FROZEN, RUNNING, Expanded, expand
 from lxdnode.node.containers.running import starting
@@ -44,7 +43,6 @@ from lxdnode.node.containers.running.reports import Reports
 from lxdnode.node.containers.running.resources import Resources
 from lxdnode.node.containers.running.takeover import Takeover
 from lxdnode.node.containers.snapshots.checkpoints import Checkpoints
-from lxdnode.node.errors import Unavailable
 from lxdnode.node.members.callers import asking
 from lxdnode.node.members.rules import find_member
 from lxdnode.node.networks.networks import Networks
@@ -125,8 +123,6 @@ class Runner(LiveContainers):
         its state is still kept."""
         found = await self._gather(id)
         paths, rootfs = self.paths(found.name), self.rootfs(found)
-        if self.takeover.is_behind and _has_state(rootfs) and not self.reports.as_reported(id).status.stateful:
-            raise Unavailable("Only a majority of the cluster can say whether its stored processes are still needed")
         idmapped, disk_map = await self.owners.prepare(found, rootfs)
         if not stateful:
             await trio.to_thread.run_sync(starting.apply_templates, self.reports.as_reported(id), rootfs, disk_map)
@@ -161,7 +157,6 @@ class Runner(LiveContainers):
     async def _gather(self, id: str) -> Expanded:
         """Has what a container needs for a start in the documents and on this host. All of it may stay when the start
         fails."""
-        check_bearer(self._node.notes, id, self.reports.name(id), is_behind=self.takeover.is_behind)
         self.check_addresses(id)
         await self._fill_in(id)
         found = expand(self._node.store.view(), id)
@@ -227,6 +222,7 @@ class Runner(LiveContainers):
 
     async def apply_within(self, id: str) -> None:
         """As `apply`, for who has it `alone` already."""
+        await self._node.bookmark.move()
         live = self._live.get(id)
         if live is None or not live.running.alive:
             return

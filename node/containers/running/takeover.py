@@ -3,7 +3,7 @@
 Owns which of them are this member's, which are thawed, and what is left of those that stopped meanwhile; refuses to
 find, watch and end them (`runner.py` does)."""
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 import structlog
 import trio
@@ -17,7 +17,6 @@ from lxdnode.node.containers.records import CONTAINERS, FROZEN, KIND, Expanded, 
 from lxdnode.node.containers.running import starting
 from lxdnode.node.containers.running.live import Live, LiveContainers
 from lxdnode.node.containers.running.reports import Reports
-from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError
 from lxdnode.node.node import Node
 from lxdnode.node.store.documents import View
@@ -26,16 +25,14 @@ logger = structlog.get_logger(__name__)
 
 
 class Takeover:
-    """Brings documents and host together again after a time in which no daemon looked. `is_behind`: the documents may
-    lack what the daemon before has committed. `have_run`: the ids of the containers that ran before it was ready."""
+    """Brings documents and host together again after a time in which no daemon looked. `have_run`: the ids of the
+    containers that ran before it was ready."""
 
     def __init__(self, node: Node, containers: LiveContainers, reports: Reports, layout: Layout) -> None:
         self._node = node
         self._containers = containers
         self._reports = reports
         self._layout = layout
-        self._cleared: set[str] = set()
-        self.is_behind = True
         self.have_run: set[str] = set()
 
     def note_running(self, id: str) -> None:
@@ -78,22 +75,18 @@ class Takeover:
     async def clear_stopped(self, view: View) -> None:
         """Clears and reports those that run by their documents, and were not taken up."""
         gone = self._missed(view)
-        self._cleared = set(gone)
         async with trio.open_nursery() as nursery:  # Before any of them is started again.
             for id, name in gone.items():
                 nursery.start_soon(self._clear, id, name)
         self._reports.resume(gone)
 
-    async def look_again(self, take_up: Callable[[str], Awaitable[None]]) -> None:
-        """Takes up, or clears and reports, those whose start the documents lacked at first. They are current now."""
-        self.is_behind = False
+    async def report_stopped(self) -> None:
+        """Reports those whose start was in doubt when the daemon before ended, and has turned out to be committed. They
+        do not run: a start that was cut short is ended."""
         for id, name in self._missed(self._node.store.view()).items():
-            if id in self._cleared or id in self.have_run or self._node.locks.holder(id):
-                continue
-            with left_work(container=id):
+            if self._reports.waiting(id) is None and self._node.locks.holder(id) is None:
                 async with self._node.locks.hold(id, "take up"):
-                    await take_up(id)
-                    if id not in self.have_run:
+                    if self._containers.live(id) is None:
                         await self._clear(id, name)
                         await self._reports.tell_gone(id)
 

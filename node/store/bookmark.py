@@ -1,0 +1,84 @@
+"""How far the documents were when this host was last changed by them (node/DESIGN.md, "Old documents").
+
+Owns the file that says so; refuses to know what is changed."""
+
+import os
+import threading
+from pathlib import Path
+
+import msgspec
+import structlog
+import trio
+
+from lxdnode.drivers.host.syncing import sync_folder
+from lxdnode.node.store.store import Store
+from lxdnode.raft.framing import SECTOR, frame, payload_at
+from lxdnode.raft.journal import Bookmark
+
+logger = structlog.get_logger(__name__)
+_NAME = "bookmark"
+
+
+def read_bookmark(directory: Path) -> Bookmark | None:
+    """That of a state directory; None when it has none, or a power cut came before the first one was on the disk."""
+    try:
+        payload = payload_at((directory / _NAME).read_bytes(), 0)
+    except FileNotFoundError:
+        return None
+    return msgspec.msgpack.decode(payload, type=Bookmark) if payload else None
+
+
+class Bookmarker:
+    """Moves the bookmark to what the store has applied, with one sync. That is left out when it is there already, and
+    for the only voter. A failure is logged and no more: containers must be stopped and deleted on a full disk too."""
+
+    def __init__(self, directory: Path, store: Store) -> None:
+        self._path = directory / _NAME
+        self._store = store
+        self._found = read_bookmark(directory)
+        self._written: Bookmark | None = None
+        self._writing = threading.Lock()
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether the documents lack something by which a daemon of before has changed the host."""
+        found, log = self._found, self._store.log
+        return found is not None and found.identity == log.identity and found.index > log.state.index
+
+    def move_now(self) -> None:
+        """Blocks, as the notes do."""
+        if bookmark := self._due():
+            self._write(bookmark)
+
+    async def move(self) -> None:
+        """In a thread."""
+        if bookmark := self._due():
+            await trio.to_thread.run_sync(self._write, bookmark)
+
+    def _due(self) -> Bookmark | None:
+        bookmark = self._store.log.bookmark()
+        return None if bookmark is None or self.is_ahead or self._has(bookmark) else bookmark
+
+    def _has(self, bookmark: Bookmark) -> bool:
+        written = self._written
+        return written is not None and written.identity == bookmark.identity and written.index >= bookmark.index
+
+    def _write(self, bookmark: Bookmark) -> None:
+        with self._writing:
+            if self._has(bookmark):
+                return
+            try:
+                self._overwrite(frame(msgspec.msgpack.encode(bookmark)))
+            except OSError as error:
+                logger.warning("the bookmark of the store stays behind", error=error.strerror)
+            else:
+                self._written = bookmark
+
+    def _overwrite(self, data: bytes) -> None:
+        """One sector in place: a disk writes it whole, and most file systems need no room for that."""
+        with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+            file.write(data.ljust(SECTOR, b"\0"))
+            file.flush()
+            os.fdatasync(file.fileno())
+        if self._written is None:
+            sync_folder(self._path.parent)

@@ -1,0 +1,67 @@
+"""The bookmark of the store: what a start makes of it, and that it never goes back."""
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from lxdnode.node.store.bookmark import Bookmarker, read_bookmark
+from lxdnode.raft.journal import Bookmark, Head, Identity, Journal
+from lxdnode.raft.transaction import NO_OP, Members
+
+OWN = Identity("cluster", 1, 1)
+
+
+def journal(*voters: int) -> Journal:
+    """With the entries 2 to 5 of term 3 on its disk, none of them known as committed."""
+    made = Journal(Head(OWN, 1, 0, Members(voters), 3, None))
+    for index in range(2, 6):
+        made.add(NO_OP, index, 3)
+    made.take()
+    made.complete()
+    return made
+
+
+def bookmarker(directory: Path, applied: int, identity: Identity = OWN) -> Bookmarker:
+    state, bookmark = SimpleNamespace(index=applied), Bookmark(identity, applied, 3)
+    store: Any = SimpleNamespace(log=SimpleNamespace(identity=identity, state=state, bookmark=lambda: bookmark))
+    return Bookmarker(directory, store)
+
+
+@pytest.mark.parametrize(
+    ("bookmark", "commit"),
+    [
+        (Bookmark(OWN, 4, 3), 4),
+        (Bookmark(OWN, 4, 4), 1),
+        (Bookmark(OWN, 6, 3), 1),
+        (Bookmark(Identity("cluster", 2, 1), 4, 3), 1),
+    ],
+    ids=["held", "another entry is there", "not held", "of another epoch"],
+)
+def test_a_log_is_committed_up_to_a_bookmark_whose_entry_it_holds(bookmark: Bookmark, commit: int) -> None:
+    (found := journal(1, 2, 3)).recall(bookmark)
+    assert found.commit == commit
+
+
+def test_the_only_voter_needs_none() -> None:
+    assert journal(1).bookmark(4) is None
+    assert journal(1, 2, 3).bookmark(4) == journal(2).bookmark(4) == Bookmark(OWN, 4, 3)
+
+
+def test_older_documents_do_not_move_it_back(tmp_path: Path) -> None:
+    bookmarker(tmp_path, 9).move_now()
+    (behind := bookmarker(tmp_path, 7)).move_now()
+    assert behind.is_ahead and read_bookmark(tmp_path) == Bookmark(OWN, 9, 3)
+    assert not bookmarker(tmp_path, 9).is_ahead
+
+
+def test_that_of_another_log_is_replaced(tmp_path: Path) -> None:
+    bookmarker(tmp_path, 9).move_now()
+    (joined := bookmarker(tmp_path, 2, other := Identity("other", 1, 4))).move_now()
+    assert not joined.is_ahead and read_bookmark(tmp_path) == Bookmark(other, 2, 3)
+
+
+def test_a_file_that_a_power_cut_has_left_empty_is_none(tmp_path: Path) -> None:
+    (tmp_path / "bookmark").touch()
+    assert read_bookmark(tmp_path) is None
