@@ -25,9 +25,18 @@ LIMIT = 32 << 20
 """Bytes of the largest plain form that is kept: above it writing the files costs more than decompressing them."""
 _BLOCK = 1 << 20
 _HEAD = 512
-_ENDS_WELL = 'exec tar "$0" -tf /image --ignore-zeros'
-_HAS_ROOT = 'tar "$0" -tf /image | grep -qE "(^|/)rootfs(/|$)"'
+_ENDS_WELL = r"""test "$(
+    { tar "$0" -tf /image --ignore-zeros --block-number 2>&1 || echo failed; } | sed -nE '
+        /: trailing garbage after EOF|^failed$/ { p; q }
+        s/^block [0-9]+: \*\* Block of NULs \*\*$/zeros/p
+        /^block [0-9]+: \*\* End of File \*\*$/d
+        s/^block .*/files/p
+    ' | uniq | head -3 | tr -d '\n')" = fileszeros"""
+"""Files, the zeros that end a tarball, and nothing more. bzip2 only warns of what follows its own end."""
+_HAS_FILES = 'tar "$0" -tf /image | grep -qE "^[./]*rootfs/."'
 """It ends at the first such name. With `--occurrence` tar would read all of the image."""
+_HAS_ROOT = f'{_HAS_FILES} || {{ tar "$0" -tf /image | grep -qE "^[./]*rootfs/?$" && {_ENDS_WELL}; }}'
+"""A first half may have an empty root, too."""
 
 
 @dataclass(frozen=True)
@@ -71,13 +80,15 @@ def detect(path: Path) -> Format:
 async def check_halves(image: Path, rootfs: Path | None) -> None:
     """DriverError when the bytes of an image are cut into files at another place than its maker's. Its fingerprint is
     the same then. A unified one has a root; the first half of a split one ends where its tarball does."""
+    words = "The halves of the image are not whole" if rootfs else "Image is missing a rootfs"
     try:
-        await jail.run("sh", "-c", _ENDS_WELL if rootfs else _HAS_ROOT, detect(image).tar, reads={"/image": image})
+        kind = detect(image)
+        await jail.run("sh", "-c", _ENDS_WELL if rootfs else _HAS_ROOT, kind.tar, reads={"/image": image})
         detect(rootfs or image)
     except DriverError as error:
-        if rootfs is None:
-            raise DriverError("Image is missing a rootfs") from error
-        raise DriverError(f"The halves of the image are not whole: {str(error).splitlines()[-1]}") from None
+        raise DriverError(words) from error
+    if rootfs and kind.extension == ".tar" and (await trio.Path(image).stat()).st_size % _HEAD:
+        raise DriverError(words)  # tar passes over a part of a block.
 
 
 async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> None:

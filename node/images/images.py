@@ -103,7 +103,7 @@ class Images:
         files = await incoming.finish()
         incoming.check(wanted.expected)
         fingerprint, image = incoming.fingerprint, await describe(files)
-        if wanted.expected:  # Who sends it need not be who has named it.
+        if wanted.expected or files.rootfs:  # Who has cut it need not be who has made it.
             await check_whole(files)
         created_at, expires_at = wanted.times or (image.created_at, image.expires_at)
         image = msgspec.structs.replace(

@@ -31,3 +31,13 @@ def test_no_sender_spoils_an_image_by_where_it_cuts_it(server: Daemon, tmp_path:
     assert push("--data-binary", f"@{tmp_path}/both") == "Image is missing a rootfs"
     assert push("-F", f"metadata=@{tmp_path}/metadata", "-F", f"rootfs=@{tmp_path}/rootfs") == ""
     server.post(CONTAINERS, {"name": "pushed", "source": {"type": "image", "fingerprint": fingerprint}})
+
+
+def test_halves_are_looked_at_when_no_fingerprint_is_named(server: Daemon, tmp_path: Path) -> None:
+    """Who imports files of a stranger compares the fingerprint afterwards, and finds the honest one."""
+    first = busybox.archive(busybox.assemble(busybox.find_busybox()).metadata)
+    second = busybox.archive([busybox.Entry("lost"), busybox.Entry("kept")])
+    (tmp_path / "metadata").write_bytes(first + second[:512])
+    (tmp_path / "rootfs").write_bytes(second[512:])
+    done = server.lxc("image", "import", f"{tmp_path}/metadata", f"{tmp_path}/rootfs", check=False)
+    assert b"not whole" in done.stderr

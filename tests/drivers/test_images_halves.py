@@ -1,0 +1,62 @@
+"""A fingerprint does not say where the first half of an image ends. Only its maker's cut is taken."""
+
+import bz2
+import gzip
+import lzma
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.images.unpack import check_halves
+from scripts.busybox import Entry, archive
+
+Compress = Callable[[bytes], bytes]
+_METADATA = [Entry("metadata.yaml", 0o644, b"x"), Entry("notes", 0o644, b"x")]
+_ROOT = archive([Entry("first", 0o644, b"BZ"), Entry("second", 0o644, b"x")])
+_MEMBER = 1024
+"""Bytes of a small file in a tarball."""
+compressions = pytest.mark.parametrize("compress", [bytes, bz2.compress, gzip.compress, lzma.compress])
+
+
+async def check(folder: Path, whole: bytes, cut: int | None) -> None:
+    (folder / "image").write_bytes(whole[:cut])
+    (folder / "rootfs").write_bytes(whole[cut:])
+    await check_halves(folder / "image", None if cut is None else folder / "rootfs")
+
+
+@compressions
+async def test_the_makers_cut_is_taken(tmp_path: Path, compress: Compress) -> None:
+    first = compress(archive(_METADATA))
+    await check(tmp_path, first + _ROOT, len(first))
+
+
+@compressions
+@pytest.mark.parametrize("late", [512, _MEMBER])
+async def test_a_late_cut_is_refused(tmp_path: Path, compress: Compress, late: int) -> None:
+    """The root would lack its first files, or be an archive that it has in it."""
+    first = compress(archive(_METADATA))
+    with pytest.raises(DriverError, match="not whole"):
+        await check(tmp_path, first + _ROOT, len(first) + late)
+
+
+async def test_a_cut_that_is_late_by_less_than_a_block_is_refused(tmp_path: Path) -> None:
+    first = archive(_METADATA)
+    with pytest.raises(DriverError, match="not whole"):
+        await check(tmp_path, first + b"xBZ", len(first) + 1)
+
+
+async def test_a_cut_between_two_files_of_the_first_half_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(DriverError, match="not whole"):
+        await check(tmp_path, archive(_METADATA) + _ROOT, _MEMBER)
+
+
+@pytest.mark.parametrize("name", ["rootfs", "templates/rootfs"])
+async def test_a_first_half_does_not_pass_for_a_whole_image(tmp_path: Path, name: str) -> None:
+    with pytest.raises(DriverError, match="missing a rootfs"):
+        await check(tmp_path, archive([*_METADATA, Entry(name)]) + _ROOT, None)
+
+
+async def test_a_whole_image_may_have_an_empty_root(tmp_path: Path) -> None:
+    await check(tmp_path, archive([*_METADATA, Entry("rootfs")]), None)
