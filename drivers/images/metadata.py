@@ -244,7 +244,7 @@ def _render(
     try:
         text = render(_source(volume, template.template), _variables(path, template, trigger, context), end)
         _write(root, path, text, exists)
-    except (DriverError, TemplateError, OSError, UnicodeDecodeError, RecursionError, OverflowError) as error:
+    except (DriverError, TemplateError, OSError, ValueError, RecursionError, OverflowError) as error:
         words = explain(error) if isinstance(error, OSError) else error
         raise DriverError(f"Template {template.template} of {path} cannot be rendered: {words}") from None
 

@@ -124,8 +124,17 @@ def test_a_template_that_is_a_link_shows_nothing_of_the_host(volume: Path, tmp_p
         "{% for i in range(10000000) %}x{% endfor %}",
         '{% for a in "x"|ljust:1000000 %}{% for b in "x"|ljust:1000000 %}{% endfor %}{% endfor %}',
         "{{ unclosed",
+        '{{ "1.0e999"|float % 2 }}',
     ],
 )
 def test_a_template_cannot_reach_the_daemon(volume: Path, text: str) -> None:
     with pytest.raises(DriverError, match="cannot be rendered"):
         render(volume, text)
+
+
+def test_a_template_learns_no_address_of_the_daemon(volume: Path) -> None:
+    assert render(volume, '<{{ config_get|stringformat:"%s" }}>') == "<>"
+
+
+def test_a_loop_may_use_a_name_twice(volume: Path) -> None:
+    assert render(volume, '{% for a, a in "xy" %}.{% endfor %}{% for forloop in "z" %}.{% endfor %}') == "..."

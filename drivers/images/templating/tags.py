@@ -178,7 +178,7 @@ def _for(source: _Source, tokens: Tokens) -> Node:
             r.step()
             loop = _loop(number, len(found), r.scope.get("forloop"))
             pair = {value: whole.get(one) if isinstance(whole, Mapping) else None} if value else {}
-            with r.inner(forloop=loop, **{key: one}, **pair):
+            with r.inner(**{"forloop": loop, key: one, **pair}):
                 body(r)
         if not found:
             empty(r)

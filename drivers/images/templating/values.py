@@ -180,6 +180,8 @@ def _formatted(value: Any, form: Any) -> str:
     if match is None:
         raise TemplateError(f"stringformat does not know {text!r}")
     before, verb, after = match.groups()
+    if not isinstance(value, int | float):
+        value = shown(value)  # Python's own words for a function have its address.
     try:
         return str(f"{before}{verb.replace('v', 's')}{after}" % value)
     except (TypeError, ValueError):
