@@ -127,7 +127,7 @@ class Daemon:
             with ExitStack() as stack:
                 try:
                     mounts, net = (stack.enter_context(open(f"/proc/{pid}/ns/{kind}", "rb")) for kind in ("mnt", "net"))
-                    os.stat(f"/proc/{pid}/root/{self.directory}")  # In a container it is not.
+                    Path(f"/proc/{pid}/root/{self.directory}").stat()  # In a container it is not.
                 except OSError:
                     continue
                 own = f"/proc/{os.getpid()}/fd"
@@ -139,7 +139,7 @@ class Daemon:
     def _has_entered(self, mounts: int) -> bool:
         assert self.process is not None
         ended = self.process.poll() is not None
-        return ended or os.path.samestat(os.stat(f"/proc/{self.process.pid}/ns/mnt"), os.fstat(mounts))
+        return ended or os.path.samestat(Path(f"/proc/{self.process.pid}/ns/mnt").stat(), os.fstat(mounts))
 
     def wait_ready(self, seconds: float = 15) -> "Daemon":
         """Waits until it answers as to a trusted client, `unhurried`; says why when it ended instead."""
