@@ -21,7 +21,7 @@ from lxdnode.drivers import jail
 from lxdnode.drivers.errors import DriverError, explain
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.images.templating.tags import render
-from lxdnode.drivers.images.templating.values import TemplateError
+from lxdnode.drivers.images.templating.values import TemplateError, check_time
 from lxdnode.drivers.images.unpack import detect
 from lxdnode.drivers.runtime.files import NEW, Attributes, Root
 
@@ -238,12 +238,12 @@ def render_templates(volume: Path, root: Root, triggers: Collection[str], contex
 def _render(
     volume: Path, root: Root, path: str, template: Template, trigger: str, context: Context, end: float
 ) -> None:
-    exists = _exists(root, path)
-    if exists and template.create_only:
-        return
     try:
+        exists = _exists(root, path)
+        if exists and template.create_only:
+            return
         text = render(_source(volume, template.template), _variables(path, template, trigger, context), end)
-        _write(root, path, text, exists)
+        _write(root, path, text, exists, end)
     except (DriverError, TemplateError, OSError, ValueError, RecursionError, OverflowError) as error:
         words = explain(error) if isinstance(error, OSError) else error
         raise DriverError(f"Template {template.template} of {path} cannot be rendered: {words}") from None
@@ -279,10 +279,11 @@ def _exists(root: Root, path: str) -> bool:
     return True
 
 
-def _write(root: Root, path: str, text: str, exists: bool) -> None:
+def _write(root: Root, path: str, text: str, exists: bool, end: float) -> None:
     """What exists keeps owner and mode; something new is root's, with its parents."""
     if not exists:
         for parent in reversed(PurePosixPath(path).parents):
+            check_time(end)  # Below long links each takes milliseconds, and there may be thousands.
             if str(parent) not in ("/", ".") and not _exists(root, str(parent)):
                 root.make_directory(str(parent), Attributes(mode=_PARENT_MODE))
     with open(root.create(path, Attributes(mode=None if exists else _MODE)), "w") as file:

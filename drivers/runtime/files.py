@@ -302,6 +302,8 @@ class Root:
     def _openat2(self, path: str, flags: int) -> int:
         how = _How(flags | os.O_CLOEXEC, 0, _RESOLVE_IN_ROOT | _RESOLVE_NO_MAGICLINKS)
         name = os.fsencode(path or "/")
+        if b"\0" in name:  # The kernel would take it for the end.
+            raise OSError(errno.EINVAL, "The path holds a zero byte", path)
         for _ in range(_RETRIES):
             found = _libc.syscall(_OPENAT2, self._descriptor, name, ctypes.byref(how), ctypes.sizeof(how))
             if found >= 0:

@@ -125,6 +125,7 @@ def test_a_template_that_is_a_link_shows_nothing_of_the_host(volume: Path, tmp_p
         '{% for a in "x"|ljust:1000000 %}{% for b in "x"|ljust:1000000 %}{% endfor %}{% endfor %}',
         "{{ unclosed",
         '{{ "1.0e999"|float % 2 }}',
+        '{{ 1 in "a" }}{{ 1 / 0 }}',
     ],
 )
 def test_a_template_cannot_reach_the_daemon(volume: Path, text: str) -> None:
@@ -138,3 +139,24 @@ def test_a_template_learns_no_address_of_the_daemon(volume: Path) -> None:
 
 def test_a_loop_may_use_a_name_twice(volume: Path) -> None:
     assert render(volume, '{% for a, a in "xy" %}.{% endfor %}{% for forloop in "z" %}.{% endfor %}') == "..."
+
+
+def test_a_path_does_not_end_at_a_zero_byte(volume: Path) -> None:
+    """All parents behind it would exist, and a megabyte of them takes half an hour."""
+    path = r'"new/../\0/a/a"'
+    with pytest.raises(DriverError, match="zero byte"):
+        render(volume, "", path=path)
+    assert not (volume / "rootfs/new").exists()
+
+
+def test_making_parents_counts_as_time_of_the_templates(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An empty template takes no step. Below long links its parents take seconds."""
+    monkeypatch.setattr("lxdnode.drivers.images.metadata._SECONDS", 0)
+    with pytest.raises(DriverError, match="too long"):
+        render(volume, "", path="/new/made")
+
+
+def test_a_path_below_a_file_names_its_template(volume: Path) -> None:
+    (volume / "rootfs/file").touch()
+    with pytest.raises(DriverError, match="cannot be rendered"):
+        render(volume, "", path="/file/made")

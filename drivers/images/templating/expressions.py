@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from lxdnode.drivers.images.templating.values import FILTERS, Evaluate, Rendering, TemplateError, items, limited, number
+from lxdnode.drivers.images.templating.values import FILTERS, Evaluate, Rendering, TemplateError, limited, number
 
 _TOKEN = re.compile(
     r"""\s*(?:(?P<text>"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*')|(?P<number>\d+(?:\.\d+)?)|(?P<name>[A-Za-z_]\w*)"""
@@ -23,7 +23,7 @@ _COMPARISONS: Mapping[str, Callable[[Any, Any], Any]] = {
     ">": lambda a, b: number(a) > number(b),
     "<=": lambda a, b: number(a) <= number(b),
     ">=": lambda a, b: number(a) >= number(b),
-    "in": lambda a, b: a in b if isinstance(a, str) and isinstance(b, str | Mapping | list) else a in items(b),
+    "in": lambda a, b: (isinstance(b, list) or (isinstance(a, str) and isinstance(b, str | Mapping))) and a in b,
 }
 _ARITHMETIC: Mapping[str, Callable[[Any, Any], Any]] = {
     "+": operator.add,

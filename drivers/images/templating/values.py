@@ -29,6 +29,12 @@ class TemplateError(Exception):
     """What a template cannot be rendered for."""
 
 
+def check_time(end: float) -> None:
+    """TemplateError once `time.thread_time` is beyond `end`."""
+    if time.thread_time() > end:
+        raise TemplateError("the templates of the container compute for too long")
+
+
 class Rendering:
     """`scope`: the variables, the innermost first. `end`: the `time.thread_time` at which it is given up."""
 
@@ -56,8 +62,7 @@ class Rendering:
         self._steps += 1 + _size(value) // 1000
         if self._steps > _STEPS:
             raise TemplateError(f"it takes more than {_STEPS} steps")
-        if time.thread_time() > self._end:
-            raise TemplateError("the templates of the container compute for too long")
+        check_time(self._end)
 
     @contextmanager
     def inner(self, /, **variables: Any) -> Iterator[None]:
