@@ -1,6 +1,7 @@
 """/1.0/images (spec/rest.md 6, spec/images.md). Aliases: `aliases.py`."""
 
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from datetime import datetime
 
 from msgspec import UNSET
@@ -349,13 +350,12 @@ async def _change(call: Call, *, merges: bool) -> Response:
 def _find(call: Call, view: View) -> tuple[str, Record]:
     """The image in the path, if the caller may see it: a private one only trusted, or with a secret for it."""
     given = call.arguments["fingerprint"]
-    fingerprint, record = rules.find(view, given)
-    if call.caller.trusted or record.public:
-        return fingerprint, record
-    secret = call.query.get("secret", "")
-    if not secret or not call.parts.images.admits(_url(fingerprint), secret):
-        raise NotFound(f"Image '{given}' not found")
-    return fingerprint, record
+    if not call.caller.trusted and (secret := call.query.get("secret")):
+        with suppress(NodeError):  # That several match would tell of private ones.
+            fingerprint, record = rules.find(view, given)
+            if not record.public and call.parts.images.admits(_url(fingerprint), secret):
+                return fingerprint, record
+    return rules.find(view, given, public_only=not call.caller.trusted)
 
 
 def _url(fingerprint: str) -> str:

@@ -311,7 +311,10 @@ def guest(server: Daemon, path: str, *options: str) -> tuple[int, bytes]:
 
 def test_guests_see_public_images_and_those_they_have_a_secret_for(server: Daemon, image: bytes) -> None:
     private = upload(server, image)
-    public = upload(server, another(3), public="1")
+    alike = next(one for one in map(another, range(1000, 2000)) if hashlib.sha256(one).hexdigest()[0] == private[0])
+    public = upload(server, alike, public="1")
+    for query in ("", "?secret=wrong"):  # That two begin so would tell of the private one.
+        assert json.loads(guest(server, f"{IMAGES}/{private[0]}{query}")[1])["metadata"]["fingerprint"] == public
     server.post(f"{IMAGES}/aliases", {"name": "hidden", "target": private})
     server.post(f"{IMAGES}/aliases", {"name": "open", "target": public})
     assert json.loads(guest(server, IMAGES)[1])["metadata"] == [f"{IMAGES}/{public}"]
