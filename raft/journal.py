@@ -228,7 +228,8 @@ class Journal:
         """Of the entry at an index. None for the only voter, whose start applies all that it has on its disk."""
         term = self.term_at(applied)
         assert term is not None
-        is_alone = self.members.voters == (self.identity.member,) and applied <= self.durable
+        own = (self.identity.member,)
+        is_alone = applied <= self.durable and self.members.voters == self.members_at(applied).voters == own
         return None if is_alone else Bookmark(self.identity, applied, term)
 
     def recall(self, bookmark: Bookmark | None) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from lxdnode.node.store.bookmark import Bookmarker, read_bookmark
 from lxdnode.raft.journal import Bookmark, Head, Identity, Journal
-from lxdnode.raft.transaction import NO_OP, Members
+from lxdnode.raft.transaction import NO_OP, Members, pack
 
 OWN = Identity("cluster", 1, 1)
 
@@ -42,6 +42,12 @@ def bookmarker(directory: Path, applied: int, identity: Identity = OWN) -> Bookm
 def test_a_log_is_committed_up_to_a_bookmark_whose_entry_it_holds(bookmark: Bookmark, commit: int) -> None:
     (found := journal(1, 2, 3)).recall(bookmark)
     assert found.commit == commit
+
+
+def test_who_is_the_only_voter_in_memory_alone_needs_one() -> None:
+    """A start would find three, and apply only what it knows as committed."""
+    (found := journal(1, 2, 3)).add(pack([], 1, Members((1,))), 6, 3)
+    assert found.members.voters == (1,) and found.bookmark(5) == Bookmark(OWN, 5, 3)
 
 
 def test_the_only_voter_needs_none() -> None:
