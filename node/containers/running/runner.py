@@ -222,11 +222,11 @@ class Runner(LiveContainers):
 
     async def apply_within(self, id: str) -> None:
         """As `apply`, for who has it `alone` already."""
-        await self._node.bookmark.move()
-        live = self._live.get(id)
-        if live is None or not live.running.alive:
+        live = self._live.get(id)  # Before any wait: `alone` has not locked one that starts meanwhile.
+        found = await self._complete(id) if live and live.running.alive else None
+        await self._node.bookmark.move()  # After the look at the documents: they go on while it is written.
+        if live is None or found is None or not live.running.alive:
             return
-        found = await self._complete(id)
         if found.config.get("linux.kernel_modules") != live.applied.get("linux.kernel_modules"):
             await modules.load(found.config.get("linux.kernel_modules", ""))
         await self._restrict(found, live)
