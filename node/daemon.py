@@ -211,7 +211,7 @@ class _Daemon:
             sessions.follow()
             if parts.node.bookmark.is_ahead and not recorded.is_set():
                 logger.warning("the documents are older than the host, which stays as it is until there is a majority")
-                await parts.containers.boot.refuse_until(recorded)
+                await parts.containers.boot.refuse_while_old(recorded)
             self._host_may_change.set()
             for noun in (parts.storage, parts.networks):
                 await noun.start()

@@ -13,11 +13,13 @@ from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.node import Node
+from lxdnode.node.store.bookmark import TOO_OLD
 
 logger = structlog.get_logger(__name__)
 _PATIENCE = 30.0
 """Seconds that the next container waits for one that starts: root in a container, or whoever has made its image or its
 stored processes, can have a start take for ever."""
+_LOOK = 0.2
 
 
 class Boot:
@@ -36,21 +38,21 @@ class Boot:
         self._allowed.set()
         self._decided.set()
 
-    async def refuse_until(self, recorded: trio.Event) -> None:
-        """Waits for the record of this start, for documents that are older than the host."""
+    async def refuse_while_old(self, recorded: trio.Event) -> None:
+        """Waits while the documents are older than the host. With a full disk they catch up, and the start is not
+        recorded. Their log may be replaced meanwhile, hence a timer."""
         self._is_refused = True
         self._decided.set()
-        await recorded.wait()
+        while self._node.bookmark.is_ahead and not recorded.is_set():
+            with trio.move_on_after(_LOOK):
+                await recorded.wait()
         self._is_refused = False
 
     async def until_allowed(self) -> None:
         """Returns once clients may start and stop containers. Unavailable while that takes a majority."""
         await self._decided.wait()
         if self._is_refused:
-            raise Unavailable(
-                "Nothing was changed: the store of this member lacks the last changes that it has carried out. Its "
-                "containers stay as they are until a majority of the cluster is there: start the other members"
-            )
+            raise Unavailable(TOO_OLD)
         await self._allowed.wait()
 
     async def start_due(self, chosen: Callable[[str], bool]) -> None:

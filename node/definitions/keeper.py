@@ -126,6 +126,7 @@ class Keeper(ABC, Generic[D]):
         if str(me) not in record.parts or not await self._is_still_to_go(id):
             return
         try:
+            await self._node.bookmark.move()
             await self.unmake(record)
         except Exception as error:
             part = msgspec.structs.replace(record.part(me), reason=str(error), seen=record.version)

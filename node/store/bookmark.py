@@ -17,6 +17,10 @@ from lxdnode.raft.journal import Bookmark
 
 logger = structlog.get_logger(__name__)
 _NAME = "bookmark"
+TOO_OLD = (
+    "Nothing was changed: the store of this member lacks the last changes that it has carried out. Its containers stay "
+    "as they are until a majority of the cluster is there: start the other members, and make room if its disk is full"
+)
 
 
 def read_bookmark(directory: Path) -> Bookmark | None:

@@ -18,7 +18,7 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, within
 pytestmark = pytest.mark.slow
 
 _PLAYED = """
-import os, pathlib, trio
+import errno, os, pathlib, trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.dir import driver
 from lxdnode.node import cli
@@ -27,7 +27,9 @@ from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.running import owners
 from lxdnode.node.images.images import Images
 from lxdnode.node.storage.storage import Storage
+from lxdnode.raft.disk import Directory
 from lxdnode.raft.driver import Driver
+from lxdnode.raft.segments import Segments
 def flag_of(step):
     return pathlib.Path(os.environ["LXD_DIR"] + "." + step)
 def lasting(step, work):
@@ -47,6 +49,12 @@ def closed(step, work):
     return held
 def stalling(work):
     return lambda *arguments: flag_of("stall").exists() or work(*arguments)
+def filling(work):
+    def write(self, batch):
+        if batch.data and flag_of("full").exists():
+            raise OSError(errno.ENOSPC, "No space left on device")
+        work(self, batch)
+    return write
 def silent(work):
     async def failing(*arguments):
         flag = flag_of("silent")
@@ -67,6 +75,8 @@ Storage.unmake = closed("purge", Storage.unmake)
 Lifecycle._delete = lasting("condemn", Lifecycle._delete)
 owners.can_map = lambda path, can=owners.can_map: not flag_of("shifts").exists() and can(path)
 Driver._sync = stalling(Driver._sync)
+Segments.write = filling(Segments.write)
+Directory.free = property(lambda self, free=Directory.free.fget: 0 if flag_of("full").exists() else free(self))
 cli.main()
 """
 

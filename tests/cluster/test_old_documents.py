@@ -212,3 +212,40 @@ def test_files_do_not_start_as_the_container_that_had_their_name(three: Cluster,
     if pid:
         os.kill(pid, signal.SIGKILL)
     assert not ids
+
+
+def test_who_has_a_full_disk_stops_containers_once_the_others_have_told_it_all(three: Cluster, member: Daemon) -> None:
+    """Its bookmark needs no room, and is ahead of its log. Its start cannot be recorded."""
+    create(member)
+    pid = start(member)
+    with at(member, "full"):
+        three.leader().patch("/1.0/profiles/default", {"config": {"user.note": "the log lacks this"}})
+        member.kill()
+        member.start().wait_ready_without_quorum()
+        within(20, "it is taken up", lambda: pid_of(member) == pid)
+        member.put(f"{URL}/state", {"action": "stop", "force": True})
+    member.wait_ready(30)
+    within(10, "that is reported", lambda: not any((member.directory / "notes/unreported").iterdir()))
+
+
+def test_a_network_that_was_deleted_does_not_come_back(three: Cluster, member: Daemon) -> None:
+    """No document would be left by which it is removed again."""
+    create(member)
+    for one in three.members:
+        member.post(f"/1.0/networks?target={one.name}", {"name": "gone0"})
+    member.post("/1.0/networks", {"name": "gone0", "config": {"ipv4.address": "10.93.7.1/24", "ipv6.address": "none"}})
+    with forgotten(three, member):
+        member.delete("/1.0/networks/gone0")
+    with alone(three, member):
+        pass
+    assert "/1.0/networks/gone0" not in member.get("/1.0/networks")
+
+
+def test_no_file_is_written_by_an_old_map(three: Cluster, member: Daemon) -> None:
+    """It would belong to the host's root, and to nobody in the container."""
+    create(member)
+    with at(member, "shifts"), forgotten(three, member):
+        start(member)
+    with alone(three, member):
+        status = member.request("POST", f"{URL}/files?path=/pushed", b"x")[0]
+    assert status == 503
