@@ -145,6 +145,9 @@ class Lifecycle:
 
     async def delete(self, id: str, author: str) -> None:
         """Deletes a stopped container and all that belongs to it; one that is still coming comes no further."""
+        if not self.runner.found.is_set():  # It may run, with the report of its start still waiting.
+            self._node.store.check_quorum()
+            await self.runner.found.wait()
         if self.transfers.refuse(id):
             async with self._node.locks.hold(id, "delete"):
                 if self._node.store.view().get(CONTAINERS, id) is None:

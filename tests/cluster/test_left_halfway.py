@@ -66,6 +66,7 @@ def silent(work):
     return failing
 driver.Dir.rename_volume = silent(driver.Dir.rename_volume)
 driver.Dir._leave = lasting("renamed", driver.Dir._leave)
+Storage.start = closed("mount", Storage.start)
 Storage.finish = lasting("finish", Storage.finish)
 Data.remove_all = lasting("remove", Data.remove_all)
 Images._write = lasting("image", Images._write)

@@ -4,6 +4,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -249,3 +250,20 @@ def test_no_file_is_written_by_an_old_map(three: Cluster, member: Daemon) -> Non
     with alone(three, member):
         status = member.request("POST", f"{URL}/files?path=/pushed", b"x")[0]
     assert status == 503
+
+
+def test_what_runs_unreported_is_not_deleted_before_it_is_taken_up(three: Cluster, member: Daemon) -> None:
+    create(member)
+    for one in (others := [one for one in three.members if one is not member]):
+        one.kill()
+    time.sleep(2)  # Until it misses them, and proposes nothing.
+    pid = start(member)
+    member.kill()
+    for one in [one.start() for one in others]:
+        one.wait_ready(30)
+    with ThreadPoolExecutor() as pool, at(member, "mount"):
+        member.start().wait_ready_without_quorum()
+        wait([pool.submit(member.delete, URL)], timeout=4)
+    if not (kept := member.wait_ready(30).get("/1.0/containers")):
+        os.kill(pid, signal.SIGKILL)
+    assert kept and pid_of(member) == pid
