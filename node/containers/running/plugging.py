@@ -128,16 +128,21 @@ class Plugging:
         leftovers.remove(paths.devices)
         paths.forget_run()
 
-    def clean_all(self, running: Collection[str]) -> None:
-        """The same for every container but those named: a daemon of before may have been killed in between. Blocks."""
-        folder = self._directory / "devices"
+    def clean_all(self, running: Collection[str]) -> set[str]:
+        """The same for every container but those named: a daemon of before may have been killed in between. Returns the
+        names of those that it was starting. Blocks."""
+        folder, begun = self._directory / "devices", set[str]()
         for path in folder.iterdir() if folder.is_dir() else ():
             if path.name not in running:
+                paths = Paths(self._directory, path.name)
                 try:
-                    checkpoint.give_up(Paths(self._directory, path.name).logs)  # Processes that come back for nobody.
+                    if paths.starting.exists():
+                        begun.add(path.name)
+                    checkpoint.give_up(paths.logs)  # Processes that come back for nobody.
                     self.clean(path.name)
                 except Exception as error:  # One of them must not keep the daemon from starting.
                     logger.error("devices not taken back", container=path.name, exc_info=error)
+        return begun
 
     async def _plug(self, found: Expanded, live: Live, plug: Plug) -> None:
         done: list[Part] = []

@@ -308,8 +308,8 @@ class Runner(LiveContainers):
         view = self._node.store.view()
         for found, running in self.takeover.known(view, running_now):
             await self._take_up(found, running)
-        await trio.to_thread.run_sync(self._plugging.clean_all, running_now)
-        await self.takeover.clear_stopped(view)
+        begun = await trio.to_thread.run_sync(self._plugging.clean_all, running_now)
+        await self.takeover.clear_stopped(view, begun)
 
     async def take_up(self, id: str) -> None:
         """Takes up a container that was given its documents while it ran."""

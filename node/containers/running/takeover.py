@@ -72,11 +72,13 @@ class Takeover:
         if found.status.state != self._containers.state(id):
             await self._reports.tell(id, self._containers.state(id))
 
-    async def clear_stopped(self, view: View) -> None:
-        """Clears and reports those that run by their documents, and were not taken up."""
+    async def clear_stopped(self, view: View, begun: set[str]) -> None:
+        """Clears and reports those that run by their documents, and were not taken up. Clears those as well whose start
+        was `begun`, by name: it fails without a daemon."""
         gone = self._missed(view)
+        failed = {id: name for name in begun if (id := view.find(KIND, name))}
         async with trio.open_nursery() as nursery:  # Before any of them is started again.
-            for id, name in gone.items():
+            for id, name in (gone | failed).items():
                 nursery.start_soon(self._clear, id, name)
         self._reports.resume(gone)
 
