@@ -15,7 +15,7 @@ from typing import Any
 from pyroute2 import IPRoute, NetlinkError
 
 from lxdnode.drivers.command import run
-from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.errors import DriverError, explain
 from lxdnode.drivers.network import openvswitch, ports
 from lxdnode.drivers.runtime.configure import Nic, Own
 from lxdnode.drivers.runtime.netlink import Interface, network_namespace
@@ -91,18 +91,27 @@ def _mtu_of(kernel: Any, bridge: str) -> int | None:
     return int(link.get_attr("IFLA_MTU"))
 
 
+def guard(nic: Nic) -> None:
+    """Keeps the container from the host at the host's end of a veth pair, whoever has made that. DriverError."""
+    try:
+        ports.heed_no_router(nic.host_name)
+        if nic.link:
+            ports.guard(nic.host_name)
+    except OSError as error:
+        raise DriverError(f"Interface {nic.host_name} cannot be guarded: {explain(error)}") from None
+
+
 def _connect(kernel: Any, nic: Nic) -> None:
     index = socket.if_nametoindex(nic.host_name)
-    ports.heed_no_router(nic.host_name)
+    guard(nic)
     if nic.link:
-        ports.guard(nic.host_name)
         ports.join(kernel, nic.link, nic.host_name, nic.vlan)
     kernel.link("set", index=index, state="up")
 
 
 def complete(nic: Nic, pid: int) -> None:
     """Sets what LXC does not set at a start on an interface of the container of init `pid`. DriverError."""
-    if nic.joining and openvswitch.is_in_process(nic.link):
+    if nic.on_switch and openvswitch.is_in_process(nic.link):
         try:
             with network_namespace(f"/proc/{pid}/ns/net"):
                 openvswitch.send_checksums(nic.name)
@@ -122,7 +131,7 @@ def find_alone(nics: Iterable[Nic], interfaces: Mapping[str, Interface]) -> list
 def rejoin(nic: Nic) -> None:
     """Puts the host's end of a veth pair into its bridge, when that was made anew. DriverError."""
     try:
-        ports.guard(nic.host_name)  # Its former bridge may have been one of Open vSwitch.
+        guard(nic)  # Its former bridge may have been one of Open vSwitch.
         with _kernel() as kernel:
             ports.join(kernel, nic.link, nic.host_name, nic.vlan)
     except (NetlinkError, OSError) as error:

@@ -96,9 +96,7 @@ def _on_switch(name: str, nic: Device, part: Nic) -> Nic:
     if is_true(nic.get("security.mac_filtering")):
         raise DriverError(f"'{part.link}' is a bridge of Open vSwitch: '{name}' has no security.mac_filtering there")
     mtu = part.mtu or str(netlink.own_interfaces()[part.link].mtu)
-    vlan = int(nic.get("vlan") or 0)
-    joining = openvswitch.joining(part.link, part.host_name, vlan)
-    return msgspec.structs.replace(part, mtu=mtu, joining=joining, vlan=vlan)
+    return msgspec.structs.replace(part, mtu=mtu, on_switch=True, vlan=int(nic.get("vlan") or 0))
 
 
 def _take_function(plug: Plug, nic: Device, card: str, hwaddr: str) -> str:

@@ -5,7 +5,6 @@ block for some milliseconds. Where the kernel lacks the module, the switch's own
 
 import array
 import fcntl
-import shlex
 import shutil
 import signal
 import socket
@@ -66,17 +65,8 @@ def ports(bridge: str) -> set[str]:
 
 def add_port(bridge: str, port: str, vlan: int = 0) -> None:
     """Puts an interface into a bridge, and there into a VLAN unless that is 0. DriverError."""
-    _ask(*_joining(bridge, port, vlan))
-
-
-def joining(bridge: str, port: str, vlan: int) -> str:
-    """The shell command that does the same: for LXC, whose own has no limit when the switch does not run."""
-    return shlex.join(["ovs-vsctl", f"--timeout={_PATIENCE}", *_joining(bridge, port, vlan)])
-
-
-def _joining(bridge: str, port: str, vlan: int) -> list[str]:
     tag = ["--", "set", "port", port, f"tag={vlan}"] if vlan else []
-    return ["--may-exist", "add-port", bridge, port, *tag]
+    _ask("--may-exist", "add-port", bridge, port, *tag)
 
 
 def remove_port(bridge: str, port: str) -> None:

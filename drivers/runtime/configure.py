@@ -41,17 +41,10 @@ _DEVICES = (
 """Any node may be made; null, zero, full, random, urandom, tty, console, ptmx, pts, fuse and tun may be used. Without
 these rules a node that an image brings would be the host's device for whoever the node's mode lets in."""
 
-_ROUTERS = ("ipv6/conf/{}/accept_ra", "ipv4/conf/{}/accept_redirects", "ipv4/conf/all/accept_redirects")
-"""Where the kernel is told whether it heeds routers behind an interface. A host that forwards nothing heeds those of
-IPv4 when either file says so; each other interface has its own."""
-
-_SHUT = ("ipv6/conf/{}/disable_ipv6", "ipv4/conf/{}/rp_filter")
-"""Where the kernel is told to take no packets on an interface that has no address, but those from 0.0.0.0 to all."""
-
-_LINK_LOCAL = "6,32 0 0 0,21 0 3 25215488,40 0 0 4,37 1 0 15,6 0 0 2,6 0 0 4294967295"
-"""Six steps of classic BPF: load four bytes of a frame's target; unless they are 01:80:c2:00, go to the last step; load
-the other two; if they are over 15, go to the last step; drop; ask the next filter.
-Not every kernel has `action drop`."""
+_GATE = '3<>{guarded} 4<{guarded} 3<&-; echo 1<>{made} && read -r port <&4 && test "$port" = {port} #'
+"""What LXC runs when it has made a veth pair, before anything of the container runs: says so in one pipe, and fails
+unless the other brings the name of the host's end (devices/gate.py). Each is opened for both ways first, so that
+nothing waits for a daemon that has gone. LXC puts `exec` before it and words of its own behind: it takes one shell."""
 
 _STOP_HOOK = 'echo "$LXC_TARGET" > "$0"; test "$LXC_TARGET" != reboot'
 """Notes whether the container stopped or wants a reboot, and fails for a reboot: then liblxc does not restart it
@@ -77,8 +70,8 @@ class Own(msgspec.Struct, frozen=True):
 class Nic(msgspec.Struct, frozen=True, tag_field="part"):
     """An interface `name` of the container. veth: a pair, whose end `host_name` outside is joined to the bridge `link`
     unless that is "". macvlan: on top of the host's `link`. phys: the host's `link` itself, by its `identity`
-    (links.py), and as it was `before`. `joining`: the shell command that puts `host_name` into `link`, where LXC is not
-    to do it. `vlan`: the one of the bridge in which it is, 0 for none."""
+    (links.py), and as it was `before`. `on_switch`: `link` is a bridge of Open vSwitch, of which LXC is not told.
+    `vlan`: the one of the bridge in which it is, 0 for none."""
 
     name: str
     host_name: str
@@ -88,7 +81,7 @@ class Nic(msgspec.Struct, frozen=True, tag_field="part"):
     type: Literal["veth", "macvlan", "phys"] = "veth"
     identity: str = ""
     before: Own | None = None
-    joining: str = ""
+    on_switch: bool = False
     vlan: int = 0
 
 
@@ -164,6 +157,11 @@ class Configuration:
     limits: tuple[Setting, ...] = ()
     parts: tuple[Part, ...] = ()
 
+    @property
+    def gate(self) -> tuple[Path, Path]:
+        """The two pipes of `_GATE`."""
+        return self.stopped.with_name("made"), self.stopped.with_name("guarded")
+
 
 def render(configuration: Configuration, layout: Layout) -> str:
     """The text of the configuration file. DriverError for a line break in a value."""
@@ -175,7 +173,7 @@ def render(configuration: Configuration, layout: Layout) -> str:
         *(f"lxc.environment = {name}={value}" for name, value in configuration.environment.items()),
         *(f"lxc.prlimit.{name} = {value}" for name, value in configuration.kernel_limits.items()),
         *_limits(configuration.limits, layout),
-        *_nics(part for part in configuration.parts if isinstance(part, Nic)),
+        *_nics((part for part in configuration.parts if isinstance(part, Nic)), configuration.gate),
         *_mounts(part for part in configuration.parts if isinstance(part, Mount)),
     ]
     for line in lines:
@@ -257,63 +255,26 @@ def _limits(limits: Iterable[Setting], layout: Layout) -> Iterable[str]:
         yield f"lxc.cgroup2.cgroup.max.descendants = {_MOST_GROUPS}"
 
 
-def _nics(nics: Iterable[Nic]) -> Iterable[str]:
+def _nics(nics: Iterable[Nic], gate: Iterable[Path]) -> Iterable[str]:
+    made, guarded = (shlex.quote(str(pipe)) for pipe in gate)
     number = -1
     for number, nic in enumerate(nics):
         values = {
             "type": nic.type,
             "flags": "up",
-            "link": nic.link if not nic.joining else "",
+            "link": "" if nic.on_switch else nic.link,
             "name": nic.name,
             "hwaddr": nic.hwaddr,
             "mtu": nic.mtu,
-            "script.up": f"{command} #" if (command := _script(nic)) else "",  # LXC appends words of its own.
         }
         if nic.type == "veth":
             values["veth.pair"] = nic.host_name
+            values["script.up"] = _GATE.format(made=made, guarded=guarded, port=shlex.quote(nic.host_name))
         elif nic.type == "macvlan":
             values["macvlan.mode"] = "bridge"
         yield from (f"lxc.net.{number}.{key} = {value}" for key, value in values.items() if value)
     if number < 0:
         yield "lxc.net.0.type = empty"
-
-
-def _script(nic: Nic) -> str:
-    """The shell command that follows when the host's end is made; that of a pair is told what
-    `ports.heed_no_router` says, and one in a bridge what `ports.guard` says. It is a single command: LXC puts `exec`
-    before it, and nothing after that would run."""
-    if nic.type != "veth":
-        return ""
-    steps = [_writing(0, router_files(nic.host_name))]
-    if nic.link:
-        steps += [_writing(1, port_files(nic.host_name)), *map(shlex.join, port_guard(nic.host_name))]
-    return shlex.join(["sh", "-c", " && ".join(filter(None, (*steps, nic.joining)))])
-
-
-def _writing(value: int, files: Iterable[str]) -> str:
-    return f'for file in {shlex.join(files)}; do ! test -e "$file" || echo {value} >"$file"; done'
-
-
-def port_files(port: str) -> list[str]:
-    """The files, if the host has them, in which a 1 has it take no packets on a port itself. The process of Open
-    vSwitch only reads the frames of its ports, and it removes their `port_guard`."""
-    return [f"/proc/sys/net/{file.format(port)}" for file in _SHUT]
-
-
-def port_guard(port: str) -> list[list[str]]:
-    """The commands that drop what comes from a port for 01:80:c2:00:00:00 to 0f. A bridge hands that to the host on the
-    port itself, past all rules for the bridge, and learns its source. For 0e it asks no hook of nftables."""
-    place = ("parent", "ffff:0", "protocol", "all", "pref", "1", "handle", "1")
-    program = ("bpf", "direct-action", "bytecode", _LINK_LOCAL)
-    return [
-        ["tc", "qdisc", "replace", "dev", port, "ingress"],
-        ["tc", "filter", "replace", "dev", port, *place, *program],
-    ]
-
-
-def router_files(interface: str) -> list[str]:
-    """The files, if the host has them, in which a 0 has it take no router from what is behind an interface."""
-    return [f"/proc/sys/net/{file.format(interface)}" for file in _ROUTERS]
 
 
 def _mounts(mounts: Iterable[Mount]) -> Iterable[str]:

@@ -1,4 +1,4 @@
-"""Reads the interfaces of a network namespace by one netlink dump each of links and addresses.
+"""Reads the interfaces of a network namespace by one netlink dump each of links and addresses, and sets a filter.
 
 Owns the binary format; refuses everything else (pyroute2's IPRoute took 16 ms for what takes 0.2 here, and keeps
 the namespace). Entering a namespace concerns the calling thread alone: call it from a worker thread."""
@@ -8,13 +8,18 @@ import ipaddress
 import os
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
 
 _RTM_NEWLINK, _RTM_GETLINK, _RTM_NEWADDR, _RTM_GETADDR = 16, 18, 20, 22
 _DUMP, _DONE, _ERROR = 0x301, 3, 2
+_RTM_NEWQDISC, _RTM_NEWTFILTER = 36, 44
+_REPLACE = 0x505
+"""A request that is answered, and makes something or replaces it."""
+_INGRESS, _INGRESS_PARENT, _ETH_P_ALL = 0xFFFF0000, 0xFFFFFFF1, 3
+_TCA_KIND, _TCA_OPTIONS, _TCA_BPF_OPS_LEN, _TCA_BPF_OPS, _TCA_BPF_FLAGS, _DIRECT_ACTION = 1, 2, 4, 5, 8, 1
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_MASTER, _IFLA_STATS64 = 1, 3, 4, 5, 10, 23
 _IFA_ADDRESS, _IFA_LOCAL = 1, 2
 _IFF_UP, _IFF_BROADCAST, _IFF_LOOPBACK, _IFF_POINTOPOINT = 0x1, 0x2, 0x8, 0x10
@@ -69,6 +74,28 @@ def own_interfaces() -> dict[str, Interface]:
     """The interfaces of the daemon's own network namespace, by name."""
     with _open() as links, _open() as addresses:
         return {found.name: found for found in _read(links, addresses)}
+
+
+def filter_incoming(index: int, steps: Sequence[bytes]) -> None:
+    """Makes a program of classic BPF the first filter of what comes from an interface of the daemon's own network
+    namespace; what it returns is what happens to a frame. pyroute2 has no word for such a program. OSError."""
+    program = _attribute(_TCA_BPF_OPS_LEN, struct.pack("=H", len(steps))) + _attribute(_TCA_BPF_OPS, b"".join(steps))
+    options = _attribute(_TCA_OPTIONS, program + _attribute(_TCA_BPF_FLAGS, struct.pack("=I", _DIRECT_ACTION)))
+    queue = struct.pack("=4xiIII", index, _INGRESS, _INGRESS_PARENT, 0)
+    first = struct.pack("=4xiIII", index, 1, _INGRESS, 1 << 16 | socket.htons(_ETH_P_ALL))
+    with _open() as kernel:
+        _replace(kernel, _RTM_NEWQDISC, queue + _attribute(_TCA_KIND, b"ingress\0"))
+        _replace(kernel, _RTM_NEWTFILTER, first + _attribute(_TCA_KIND, b"bpf\0") + options)
+
+
+def _replace(kernel: socket.socket, kind: int, body: bytes) -> None:
+    kernel.send(struct.pack("=IHHII", 16 + len(body), kind, _REPLACE, 1, 0) + body)
+    if number := -struct.unpack_from("=i", kernel.recv(1 << 16), 16)[0]:
+        raise OSError(number, os.strerror(number))
+
+
+def _attribute(kind: int, value: bytes) -> bytes:
+    return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
 
 
 def _open() -> socket.socket:

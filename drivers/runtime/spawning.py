@@ -40,8 +40,7 @@ class Spawner:
                 command = [sys.executable, "-I", "-S", "-c", _START, *_directories()]
                 # In a session of its own: a command could open the terminal of who started the daemon as /dev/tty,
                 # and type there. Of our environment it needs what finds liblxc's programs and hooks' tools.
-                wanted = {"PATH": os.environ.get("PATH", os.defpath), "OVS_RUNDIR": os.environ.get("OVS_RUNDIR", "")}
-                environment = {name: value for name, value in wanted.items() if value}
+                environment = {"PATH": os.environ.get("PATH") or os.defpath}
                 process = await trio.lowlevel.open_process(
                     command, stdin=theirs.fileno(), cwd="/", env=environment, start_new_session=True
                 )

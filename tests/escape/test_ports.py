@@ -11,11 +11,14 @@ import pytest
 
 from tests.escape.conftest import Guest
 from tests.escape.test_networks import inside
+from tests.harness.counter import can
+from tests.harness.daemons import within
 from tests.harness.namespaces import run
 
 _PAST, _ALL = bytes.fromhex("0180c200000e"), b"\xff" * 6
 _OWN, _FOREIGN = "00:16:3e:00:00:01", "02:00:00:00:0b:ad"
 _NIC = {"type": "nic", "name": "eth0", "nictype": "bridged", "parent": "lxdbr0", "hwaddr": _OWN}
+_STARTS = ("from the start", "after a reboot", pytest.param("after a stateful stop", marks=can))
 _LISTEN = """\
 import select, socket, sys
 listener = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
@@ -87,11 +90,23 @@ def _closed(guest: Guest) -> Iterator[None]:
         run(*_enter(guest), "nft", "delete table inet own")
 
 
-@pytest.mark.parametrize("moment", ["from the start", "plugged", "after a limit"])
+def _start_again(guest: Guest, moment: str) -> None:
+    state = f"{guest.url}/state"
+    if moment == "after a reboot":
+        before = guest.server.get(state)["pid"]
+        guest.run("reboot -n -f")
+        within(20, "it runs again", lambda: guest.server.get(state)["pid"] not in (before, 0, -1))
+    elif moment == "after a stateful stop":
+        for action in ("stop", "start"):
+            guest.server.put(state, {"action": action, "stateful": True})
+
+
+@pytest.mark.parametrize("moment", [*_STARTS, "plugged", "after a limit"])
 def test_no_container_passes_the_rules_that_the_host_has_for_its_bridge(guest: Guest, moment: str) -> None:
-    guest.plug(eth0=_NIC if moment == "from the start" else {"type": "none"})
+    guest.plug(eth0={"type": "none"} if moment in ("plugged", "after a limit") else _NIC)
     guest.power("start")
     guest.plug(eth0=_NIC)
+    _start_again(guest, moment)
     if moment == "after a limit":
         for limit in ({"limits.ingress": "10Mbit"}, {}):
             guest.plug(eth0=_NIC | limit)

@@ -13,6 +13,7 @@ from pathlib import Path
 import structlog
 import trio
 
+from lxdnode.drivers.devices import gate
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import idmap, modules, parcels
 from lxdnode.drivers.host.cgroup import detect
@@ -134,7 +135,8 @@ class Runner(LiveContainers):
             save_plugged(paths.plugged, plugged)
             paths.starting.touch()
             state = await self.checkpoints.kept(id, configuration.parts, undo, held) if stateful else None
-            running = await self.runtime.start(configuration, paths.configuration, state)
+            async with gate.attended(configuration):
+                running = await self.runtime.start(configuration, paths.configuration, state)
             live = Live(running, found, plugged, listening)
             live.pausing = held
             undo.add(f"kill {found.name}", self._kill, live)
