@@ -209,9 +209,7 @@ class _Daemon:
             recorded = trio.Event()
             await nursery.start(self._record_start, parts.node, recorded)
             sessions.follow()
-            if parts.node.bookmark.is_ahead and not recorded.is_set():
-                logger.warning("the documents are older than the host, which stays as it is until there is a majority")
-                await parts.containers.boot.refuse_while_old(recorded)
+            await parts.node.bookmark.until_reached(recorded)
             self._host_may_change.set()
             for noun in (parts.storage, parts.networks):
                 await noun.start()

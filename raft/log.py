@@ -286,8 +286,8 @@ class Log:
         return Position(self._driver.journal.last_term, self._driver.journal.last)
 
     def bookmark(self) -> Bookmark | None:
-        """Of the applied state, for `open`; None when a start applies that much without one."""
-        return self._driver.journal.bookmark(self.state.index)
+        """Of the applied state, for `open`; None when none is needed, or the full disk could not catch up with it."""
+        return None if self._driver.disk_full else self._driver.journal.bookmark(self.state.index)
 
     def back_up(self) -> Iterator[bytes]:
         """The applied state as a file (`recovery.read_backup`), a frame at a time."""

@@ -327,7 +327,7 @@ async def change_state(call: Call) -> Response:
     action = _ACTIONS.get(body.action)
     if action is None:
         raise Invalid(f"unknown action {body.action}")
-    await call.parts.containers.boot.until_allowed()
+    await call.parts.containers.boot.may_start.wait()
     return begin(call, action.description, here.name, lambda _op: action.run(call.parts.containers, here.id, body))
 
 
@@ -351,11 +351,13 @@ async def apply_profile(call: Call) -> Response:
 
 
 async def find_here(call: Call) -> Expanded:
-    """The container that a request names. Elsewhere when another member holds it."""
+    """The container that a request names. Elsewhere when another member holds it; Unavailable while the
+    documents of this one are older than its host."""
     view: View = await call.view()
     found = expand(view, rules.find(view, call.arguments["name"]))
     if found.container.member != call.node.member:
         raise Elsewhere(found.container.member)
+    call.node.bookmark.check()
     return found
 
 

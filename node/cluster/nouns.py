@@ -40,7 +40,9 @@ class Nouns:
         return iter((self.containers, self.images, self.storage, self.networks))
 
     def remove_others(self, draft: Draft, own: int) -> None:
-        """Drops all other members and what the documents say of them, as if they were removed by force."""
+        """Drops all other members and what the documents say of them, as if they were removed by force. Nobody is
+        left then who could tell this one what its documents lack."""
+        self.containers.forget_doubtful(draft)
         for _id, member in list(draft.all(MEMBERS)):
             if member.number != own and member.phase != "removed":
                 rules.remove(draft, member)

@@ -9,51 +9,32 @@ import structlog
 import trio
 
 from lxdnode.drivers.config import is_false, is_true, parse_integer
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.runtime.containers import Running, Runtime
+from lxdnode.drivers.runtime.spawning import open_spawner
 from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.records import CONTAINERS, STOPPED, Expanded, expand
-from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.errors import NodeError
 from lxdnode.node.node import Node
-from lxdnode.node.store.bookmark import TOO_OLD
 
 logger = structlog.get_logger(__name__)
 _PATIENCE = 30.0
 """Seconds that the next container waits for one that starts: root in a container, or whoever has made its image or its
 stored processes, can have a start take for ever."""
-_LOOK = 0.2
+_SHUTDOWN = 30
+"""Seconds that a container has to end with the host, unless it says otherwise."""
 
 
 class Boot:
-    """`done`: all that start with the daemon have done so, or failed, or keep the next ones waiting no longer."""
+    """`may_start`: what runs here is known, and containers may start and stop. `done`: all that start with the daemon
+    have done so, or failed, or keep the next ones waiting no longer."""
 
     def __init__(self, node: Node, containers: Lifecycle) -> None:
         self._node = node
         self._containers = containers
-        self._allowed, self._decided = trio.Event(), trio.Event()
-        self._is_refused = False
+        self.may_start = trio.Event()
         self.done = trio.Event()
         self._queued: set[str] = set()
-
-    def allow(self) -> None:
-        """What runs here is known: clients may start and stop containers."""
-        self._allowed.set()
-        self._decided.set()
-
-    async def refuse_while_old(self, recorded: trio.Event) -> None:
-        """Waits while the documents are older than the host. With a full disk they catch up, and the start is not
-        recorded. Their log may be replaced meanwhile, hence a timer."""
-        self._is_refused = True
-        self._decided.set()
-        while self._node.bookmark.is_ahead and not recorded.is_set():
-            with trio.move_on_after(_LOOK):
-                await recorded.wait()
-        self._is_refused = False
-
-    async def until_allowed(self) -> None:
-        """Returns once clients may start and stop containers. Unavailable while that takes a majority."""
-        await self._decided.wait()
-        if self._is_refused:
-            raise Unavailable(TOO_OLD)
-        await self._allowed.wait()
 
     async def start_due(self, chosen: Callable[[str], bool]) -> None:
         """Starts what is to start with the daemon, in order; a failure is logged and the next one goes on. What an
@@ -86,6 +67,9 @@ class Boot:
     async def end_all(self) -> None:
         """Stops all containers of this member, by priority; those that were not frozen start again with the daemon. One
         that lost its documents runs on, as nobody knows what it is."""
+        if self._node.bookmark.is_ahead:
+            await self._end_by_name()
+            return
         view = self._node.store.view()
         groups: dict[int, list[Expanded]] = {}
         for id in [id for id in self._containers.runner.all() if view.get(CONTAINERS, id) is not None]:
@@ -96,6 +80,14 @@ class Boot:
                 for found in group:
                     nursery.start_soon(self._end, found)
 
+    async def _end_by_name(self) -> None:
+        """All that run, at once and unreported: old documents do not say which they are."""
+        runner = self._containers.runner
+        async with open_spawner() as spawner, trio.open_nursery() as nursery:
+            runtime = Runtime(spawner, runner.layout, self._node.directory / "containers")
+            for running in (await runtime.hold_all(lambda name: runner.paths(name).stopped)).values():
+                nursery.start_soon(_shut_down, running)
+
     async def _end(self, found: Expanded) -> None:
         own = self._containers
         live = own.runner.live(found.id)
@@ -104,13 +96,25 @@ class Boot:
         live.busy = True
         power = "FROZEN" if live.is_frozen else "RUNNING"
         try:
-            await own.shut_down(found.id, live, max(_number(found, "boot.host_shutdown_timeout", 30), 0))
+            await own.shut_down(found.id, live, max(_number(found, "boot.host_shutdown_timeout", _SHUTDOWN), 0))
             event = "container-shutdown"
         except NodeError:
             await live.running.kill()
             event = "container-stopped"
         await live.ended.wait()
         await own.runner.reports.tell(found.id, STOPPED, event, power=power)
+
+
+async def _shut_down(running: Running) -> None:
+    try:
+        await running.freeze(False)
+        running.shut_down()
+        with trio.move_on_after(_SHUTDOWN):
+            await running.init.wait()
+        await running.kill()
+        await running.ended()
+    except DriverError as error:
+        logger.error("container has not ended with the host", container=running.name, error=str(error))
 
 
 def _number(found: Expanded, key: str, default: int = 0) -> int:

@@ -4,10 +4,12 @@ Owns what a start of the daemon does for them, and in which order; the work itse
 
 from functools import partial
 
+import structlog
 import trio
 
 from lxdnode.node.containers import logs, rules
 from lxdnode.node.containers.backups.backups import Backups
+from lxdnode.node.containers.backups.rights import granted_to
 from lxdnode.node.containers.boot import Boot
 from lxdnode.node.containers.changes import ContainerChanges
 from lxdnode.node.containers.intents import MOVES, forget_taken, unfinished
@@ -26,6 +28,8 @@ from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft, View
+
+logger = structlog.get_logger(__name__)
 
 
 class Containers(Lifecycle):
@@ -58,7 +62,7 @@ class Containers(Lifecycle):
             await nursery.start(self.runner.run, serve_guest)
             held = None if recorded.is_set() else unfinished(self._node.notes)
             if held is not None:
-                self.boot.allow()
+                self.boot.may_start.set()
                 if not self._node.log.is_removed:  # Else its containers may run elsewhere by now.
                     nursery.start_soon(self.boot.start_due, lambda id: id not in held)
                 await recorded.wait()
@@ -68,7 +72,7 @@ class Containers(Lifecycle):
             nursery.start_soon(logs.keep, self._node)
             nursery.start_soon(logs.shorten, self._node)
             task_status.started()
-            self.boot.allow()
+            self.boot.may_start.set()
             await self.boot.start_due(lambda id: held is None or id in held or id not in takeover.have_run)
             self.boot.done.set()
 
@@ -108,6 +112,14 @@ class Containers(Lifecycle):
         """Deletes the containers of a member that is removed by force: their data went with it."""
         for id, container in draft.all(CONTAINERS):
             if container.member == number:
+                rules.forget(draft, id)
+
+    def forget_doubtful(self, draft: Draft) -> None:
+        """For a member that goes on alone with documents that are older than its host: forgets the containers that have
+        rights on the host. Their files may be another one's by now. These stay, and get documents on request."""
+        for id, container in list(draft.all(CONTAINERS)) if self._node.bookmark.is_ahead else ():
+            if container.member == self._node.member and granted_to(draft, expand(draft, id)):
+                logger.warning("old documents give a container no rights (lxd-node adopt)", container=container.name)
                 rules.forget(draft, id)
 
     def keep_unknown(self, view: View) -> None:

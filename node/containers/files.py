@@ -8,16 +8,13 @@ from lxdnode.drivers.host.idmap import decode, of_container
 from lxdnode.drivers.runtime.files import Root
 from lxdnode.node.containers.records import CONTAINERS, Expanded, expand
 from lxdnode.node.containers.running.runner import Runner
-from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.errors import NodeError
 from lxdnode.node.node import Node
-from lxdnode.node.store.bookmark import TOO_OLD
 
 
 def open_root(node: Node, runner: Runner, id: str) -> Root:
     """The files of a container of this member: through its init, so that what it has mounted is seen, or its root file
-    system with the map that is on disk. Blocks for microseconds; close it. Unavailable while neither is known."""
-    if node.bookmark.is_ahead:
-        raise Unavailable(TOO_OLD)
+    system with the map that is on disk. Blocks for microseconds; close it."""
     live = runner.live(id)
     if live is not None and live.running.alive:
         pid = live.running.init.pid

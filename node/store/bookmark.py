@@ -11,14 +11,16 @@ import structlog
 import trio
 
 from lxdnode.drivers.host.syncing import sync_folder
+from lxdnode.node.errors import Unavailable
 from lxdnode.node.store.store import Store
 from lxdnode.raft.framing import SECTOR, frame, payload_at
 from lxdnode.raft.journal import Bookmark
 
 logger = structlog.get_logger(__name__)
 _NAME = "bookmark"
-TOO_OLD = (
-    "Nothing was changed: the store of this member lacks the last changes that it has carried out. Its containers stay "
+_LOOK = 0.2
+_TOO_OLD = (
+    "The store of this member lacks the last changes that it has carried out. Its containers stay "
     "as they are until a majority of the cluster is there: start the other members, and make room if its disk is full"
 )
 
@@ -48,6 +50,21 @@ class Bookmarker:
         """Whether the documents lack something by which a daemon of before has changed the host."""
         found, log = self._found, self._store.log
         return found is not None and found.identity == log.identity and found.index > log.state.index
+
+    def check(self) -> None:
+        """Unavailable while it is ahead."""
+        if self.is_ahead:
+            raise Unavailable(_TOO_OLD)
+
+    async def until_reached(self, recorded: trio.Event) -> None:
+        """Returns once it is not ahead, or this start is `recorded`: no documents are newer than those. The log may be
+        replaced meanwhile, hence a timer."""
+        if self.is_ahead and not recorded.is_set():
+            logger.warning("the documents are older than the host, which stays as it is until there is a majority")
+        while self.is_ahead and not recorded.is_set():
+            with trio.move_on_after(_LOOK):
+                await recorded.wait()
+        self._found = None
 
     def move_now(self) -> None:
         """Blocks, as the notes do."""

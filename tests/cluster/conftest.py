@@ -49,7 +49,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     return report
 
 
-def three_running(program: str, directory: Path, letter: str) -> Iterator[Cluster]:
+def three_running(program: str, directory: Path, letter: str) -> Generator[Cluster, None, None]:
     """For a fixture: three members with a pool and no network, whose daemon is a program in Python."""
     made = Cluster(directory / letter, 3, PREFIX + letter)
     for member in made.members:

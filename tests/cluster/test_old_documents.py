@@ -2,10 +2,11 @@
 
 import os
 import signal
+import subprocess
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,13 @@ def start(member: Daemon) -> int:
 
 def pid_of(member: Daemon) -> int:
     return int(member.get(f"{URL}/state")["pid"])
+
+
+def runs(member: Daemon) -> bool:
+    """Whether the container has a monitor, whatever the daemon says."""
+    return (
+        subprocess.run(["pgrep", "-f", rf"^\[lxc monitor\] {member.directory}/"], capture_output=True).returncode == 0
+    )
 
 
 @contextmanager
@@ -208,15 +216,59 @@ def test_files_do_not_start_as_the_container_that_had_their_name(three: Cluster,
         member.delete(URL)
         create(member)
     with alone(three, member):
-        pid = pid_of(member)
-        ids = pid and Path(f"/proc/{pid}/uid_map").read_text()
-    if pid:
-        os.kill(pid, signal.SIGKILL)
-    assert not ids
+        assert not runs(member)
+    assert not pid_of(member)
+
+
+def test_nor_when_it_is_recovered_on_those_documents(directory: Path, image: bytes) -> None:
+    """The files stay, as unknown ones. A container without such rights keeps its documents."""
+    with closing(three_running(_PLAYED, directory, "r")) as made:
+        member = follower(three := next(made))
+        member.post("/1.0/images", image)
+        member.post(f"/1.0/containers?target={member.name}", {"name": "plain", "source": {"type": "none"}})
+        create(member, {"security.privileged": "true", "boot.autostart": "true"})
+        with forgotten(three, member):
+            member.delete(URL)
+            create(member)
+        member.start().wait_ready_without_quorum()
+        assert f"container c of {member.name}" in member.command("cluster", "recover", "--yes").stdout.decode()
+        assert member.wait_ready(30).get("/1.0/containers") == ["/1.0/containers/plain"]
+        assert not runs(member) and (member.mounted / "storage-pools/default/containers/c/rootfs").is_dir()
+
+
+def test_the_end_of_the_host_ends_what_runs_there_all_the_same(three: Cluster, member: Daemon) -> None:
+    with forgotten(three, member):
+        create(member)
+        start(member)
+    with alone(three, member):
+        assert runs(member)
+        member.command("shutdown", "--timeout", "60")
+        assert member.process is not None and member.process.wait(10) == 0 and not runs(member)
+        member.start()
+
+
+def test_who_has_a_full_disk_stops_containers_alone_too(three: Cluster, member: Daemon) -> None:
+    """Its log cannot catch up, so its bookmark does not go ahead."""
+    create(member)
+    pid = start(member)
+    with at(member, "full"):
+        three.leader().post("/1.0/profiles", {"name": "fills"})
+        within(
+            10, "it knows of its disk", lambda: b"is full" in member.request("POST", "/1.0/profiles", {"name": "x"})[2]
+        )
+        member.put(f"{URL}/state", {"action": "freeze"})
+        for one in three.members:
+            one.kill()
+        member.start().wait_ready_without_quorum()
+        within(20, "it is taken up", lambda: pid_of(member) == pid)
+        member.put(f"{URL}/state", {"action": "stop", "force": True})
+    for one in [one if one is member else one.start() for one in three.members]:
+        one.wait_ready(30)
+    within(10, "that is reported", lambda: not any((member.directory / "notes/unreported").iterdir()))
 
 
 def test_who_has_a_full_disk_stops_containers_once_the_others_have_told_it_all(three: Cluster, member: Daemon) -> None:
-    """Its bookmark needs no room, and is ahead of its log. Its start cannot be recorded."""
+    """Its bookmark may have moved before it knew of the disk. Its start cannot be recorded."""
     create(member)
     pid = start(member)
     with at(member, "full"):

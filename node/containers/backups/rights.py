@@ -12,7 +12,7 @@ from lxdnode.drivers.host.idmap import SMALLEST_RANGE
 from lxdnode.drivers.host.limits import usual_processes
 from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.containers.backups.format import Index, Saved
-from lxdnode.node.containers.records import Devices
+from lxdnode.node.containers.records import Devices, Expanded
 from lxdnode.node.errors import NodeError
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.records import PROFILES
@@ -58,6 +58,11 @@ def granted(config: Mapping[str, str], devices: Devices, bridges: Bridges) -> li
     keys += [_IDS] if _is_more(config.get(_IDS, ""), SMALLEST_RANGE) else []
     keys += [f"{len(devices)} devices"] if len(devices) > _MOST_DEVICES else []
     return keys + [_describe(name, one) for name, one in sorted(devices.items()) if not _is_harmless(one, bridges)]
+
+
+def granted_to(view: View, found: Expanded) -> list[str]:
+    """The same of a container, with its profiles."""
+    return granted(found.config, found.devices, _bridges(view))
 
 
 def _is_more(value: str, most: int) -> bool:
