@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 
 import structlog
 import trio
-from quart import request, websocket
+from quart import websocket
 from quart.wrappers import Response
 from quart_trio import QuartTrio
 from quart_trio.asgi import TrioASGIHTTPConnection
@@ -25,7 +25,7 @@ from lxdnode.api.route import Route
 from lxdnode.api.websockets import Socket, WebsocketConnection
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, cause, words_of
 from lxdnode.node.parts import Parts
-from lxdnode.node.wire.waiting import unless
+from lxdnode.node.wire.waiting import ungrouped, unless
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
@@ -63,7 +63,7 @@ class HTTPRequest(TrioASGIHTTPConnection):
     async def _dispatch(self, app: "App", scope: dict[str, Any], receive: Any, send: Any) -> Any:
         """The response, or None when a member has answered the client through the tunnel. A member that is not the
         owner refuses; after a barrier the handler looks once more (api/DESIGN.md, "Requests for other members")."""
-        response = await app.handle_request(self._create_request_from_scope(send))
+        response = await app.answer(scope)
         for last in (False, True):
             if not isinstance(response, Forward):
                 return response
@@ -79,7 +79,7 @@ class HTTPRequest(TrioASGIHTTPConnection):
             except NodeError as error:
                 return responses.failure(error, response.call.request)
             await app.node.store.barrier()
-            response = await app.handle_request(self._create_request_from_scope(send))
+            response = await app.answer(scope)
         return response
 
 
@@ -106,7 +106,8 @@ class App(QuartTrio):
         self.config.update(MAX_CONTENT_LENGTH=None, BODY_TIMEOUT=None, RESPONSE_TIMEOUT=None)
         for one in declarations:
             self._register(one)
-        self.register_error_handler(HTTPException, self._refuse)
+        self._paths = self.url_map.bind("")
+        self.register_error_handler(HTTPException, self._refuse_socket)
 
     def _register(self, route: Route) -> None:
         methods = [*METHODS, "HEAD"] if route.method == ANY else [route.method]
@@ -147,9 +148,21 @@ class App(QuartTrio):
         self.allow_origin(call.path, call.headers, response)
         return response
 
-    async def _answer(self, route: Route, **arguments: str) -> Response:
+    async def answer(self, scope: dict[str, Any]) -> Response:
+        """The answer to a request that is no websocket. Quart's request, contexts and signals are left out: no handler
+        uses them."""
+        try:
+            with ungrouped():
+                endpoint, arguments = self._paths.match(scope["path"], scope["method"])
+                view = cast(Callable[..., Awaitable[Response]], self.view_functions[endpoint])
+                return await view(scope, arguments)
+        except HTTPException as error:
+            return self._refuse(scope, error)
+        except Exception as error:
+            return await self.handle_exception(error)
+
+    async def _answer(self, route: Route, scope: dict[str, Any], arguments: Mapping[str, str]) -> Response:
         """Runs a handler: trust first, then the method, then a slot, then the handler (spec/rest.md 1.1)."""
-        scope = cast(dict[str, Any], request.scope)
         call, begun, why = self.call(scope, arguments), trio.current_time(), ""
         scope["lxdnode.body"].is_welcome = partial(self.node.trust.may_send, call.caller)
         try:
@@ -158,7 +171,7 @@ class App(QuartTrio):
             if call.headers.get("content-type", "").startswith(_FORM) and _length(call.headers) in _FORM_SIZES:
                 call.form = form(await call.body()) or {}
             call.check_project()
-            response = await self._run(route, call)
+            response = await self._run(route, call, scope["lxdnode.receive"])
         except Elsewhere as elsewhere:
             response = forward(call, elsewhere.member)
         except Exception as error:
@@ -189,11 +202,10 @@ class App(QuartTrio):
             )
         return None
 
-    async def _run(self, route: Route, call: Call) -> Response:
+    async def _run(self, route: Route, call: Call, receive: Any) -> Response:
         if route.hot:
             return cast(Response, route.handler(call))
         if route.long:
-            receive = request.scope["lxdnode.receive"]  # type: ignore[typeddict-item]
             response = await self.while_connected(partial(route.handler, call), receive)
             return response or responses.error(503, "the daemon is shutting down")
         async with self._slots.take(call.caller) as slot:
@@ -225,9 +237,11 @@ class App(QuartTrio):
                 return None
             return response
 
-    async def _refuse(self, error: HTTPException) -> Response:
+    async def _refuse_socket(self, error: HTTPException) -> Response:
+        return self._refuse(cast(dict[str, Any], websocket.scope), error)
+
+    def _refuse(self, scope: dict[str, Any], error: HTTPException) -> Response:
         """The answer where no handler was found: 404 on unknown paths, 501 for a method that a known path lacks."""
-        scope = cast(dict[str, Any], (request or websocket).scope)
         method = scope.get("method", "GET")
         if not isinstance(error, MethodNotAllowed):
             if error.code == 404:

@@ -170,7 +170,7 @@ class Protocol(H11Protocol):
             await self._send_whole(self._app.answer_hot(route, scope))
         else:
             self._bodiless = scope["method"] == "HEAD"
-            # Quart runs it as an `HTTPRequest` (`api/app.py`), finds the route, and calls `App._answer`.
+            # Quart runs it as an `HTTPRequest` (`api/app.py`), which calls `App.answer`.
             await self._app(cast(Any, scope), cast(Any, self._receive), cast(Any, self._respond))
         await self._recycle()
 
