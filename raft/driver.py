@@ -149,7 +149,7 @@ class Driver:
 
     def _next_step(self, now: float) -> float:
         due = self.core.heartbeat_at() if self.core.is_leader else self.core.election_at()
-        if self.proposals.answered:
+        if self.proposals.answered and self.connected:  # the commit index is still to be sent
             due = now
         if self.proposals.waiting or self.reads.pending or self.proposals.paused or self.core.behind:
             due = min(due, now + 0.05)
