@@ -159,7 +159,7 @@ class App(QuartTrio):
         except HTTPException as error:
             return self._refuse(scope, error)
         except Exception as error:
-            return await self.handle_exception(error)
+            return responses.failure(error, f"{scope['method']} {scope['path']}")
 
     async def _answer(self, route: Route, scope: dict[str, Any], arguments: Mapping[str, str]) -> Response:
         """Runs a handler: trust first, then the method, then a slot, then the handler (spec/rest.md 1.1)."""
