@@ -89,7 +89,8 @@ class Dark(Ground):
 def _loops() -> dict[tuple[str, str], str]:
     """The loop devices, with the inodes of their files, and the paths of these as long as they are mounted."""
     lines = run("losetup", "--list", "--noheadings", "--output", "NAME,BACK-INO,BACK-FILE").splitlines()
-    return {(device, inode): file for device, inode, file in (line.split(maxsplit=2) for line in lines)}
+    rows = [line.split(maxsplit=2) for line in lines]
+    return {(row[0], row[1]): row[2] for row in rows if len(row) == 3}  # That of another test may be going just now.
 
 
 def _kill(pids: Iterable[int]) -> None:
