@@ -43,7 +43,7 @@ def attach(nic: Nic, pid: int) -> None:
         raise DriverError(f"Interface {nic.name} cannot be added: {error.args[-1]}") from None
     try:
         _bring_up(nic, pid)
-    except (NetlinkError, DriverError) as error:
+    except (NetlinkError, DriverError, OSError) as error:  # Root inside may have renamed it by now.
         with suppress(DriverError):
             detach(nic, f"/proc/{pid}/ns/net")
         raise DriverError(f"Interface {nic.name} cannot be added: {error.args[-1]}") from None
@@ -68,8 +68,7 @@ def _bring_up(nic: Nic, pid: int) -> None:
             _connect(kernel, nic)
         complete(nic, pid)
     with network_namespace(f"/proc/{pid}/ns/net"), _kernel() as inside:
-        (index,) = inside.link_lookup(ifname=nic.name)
-        inside.link("set", index=index, state="up")
+        inside.link("set", index=socket.if_nametoindex(nic.name), state="up")
 
 
 def _make_pair(kernel: Any, nic: Nic, pid: int) -> None:

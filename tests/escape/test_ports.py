@@ -5,14 +5,14 @@ import socket
 import struct
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
 from tests.escape.conftest import Guest
 from tests.escape.test_networks import inside
 from tests.harness.counter import can
-from tests.harness.daemons import within
+from tests.harness.daemons import ApiError, within
 from tests.harness.namespaces import run
 
 _PAST, _ALL = bytes.fromhex("0180c200000e"), b"\xff" * 6
@@ -28,6 +28,16 @@ sys.stdin.read()
 while select.select([listener], [], [], 0.3)[0]:
     print(listener.recv(99).decode())
 """
+_RENAME = """\
+import socket, struct
+kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW)
+kernel.bind((0, 1))
+print(flush=True)
+while b"eth1" not in kernel.recv(1 << 16):
+    pass
+kernel.send(struct.pack("=IHH12xi8xHH8s", 44, 19, 1, socket.if_nametoindex("eth1"), 9, 3, b"kept"))
+"""
+"""Gives `eth1` another name as soon as it is there."""
 
 
 def _total(data: bytes) -> bytes:
@@ -146,3 +156,15 @@ def test_no_container_is_the_router_of_the_host_by_a_tunnel(guest: Guest) -> Non
     wrapped = struct.pack("!II", 8 << 24, 7 << 8) + _frame(_PAST, advertisement, _FOREIGN)
     _send(guest, _frame(_ALL, _datagram(*_addresses(guest), wrapped, 8472)))
     assert run(*_enter(guest), "ip", "-6", "route", "show", "default") == ""
+
+
+def test_a_nic_that_fails_to_be_plugged_does_not_stay_without_its_filter(guest: Guest) -> None:
+    guest.power("start")
+    before = run(*_enter(guest), "bridge", "link").count("\n")
+    with subprocess.Popen([*inside(guest), _RENAME], stdout=subprocess.PIPE) as thief:
+        assert thief.stdout is not None
+        thief.stdout.readline()
+        with suppress(ApiError):  # It nearly always wins the race.
+            guest.plug(eth1=_NIC | {"name": "eth1", "security.mac_filtering": "true"})
+        thief.kill()
+    assert run(*_enter(guest), "bridge", "link").count("\n") <= before + len(guest.server.get(guest.url)["devices"])
