@@ -109,7 +109,8 @@ class Listing:
 def listing(server: str, products: Iterable[Products]) -> Listing:
     """What lists of products offer; the first image that bears a name has it, the newest of a release."""
     listed = [one for each in products for one in _listed(server, each)]
-    listed.sort(key=lambda one: (one.product.os, one.product.release, -one.created_at))
+    # Cut short: no other thread runs while names are compared, once and again for each version.
+    listed.sort(key=lambda one: (one.product.os[:100], one.product.release[:100], -one.created_at))
     aliases: dict[str, str] = {}
     newest = {id(one.product): one for one in reversed(listed)}  # The others of a product have the same names.
     for one in newest.values():
@@ -168,7 +169,7 @@ def _image(product: _Product, version: _Version, serial: str, created_at: float,
         filename=metadata.path.rpartition("/")[2],
         properties={name: value for name, value in properties.items() if value},
         created_at=created_at,
-        expires_at=_seconds(product.support_eol, "%Y-%m-%d") or 0.0,
+        expires_at=_seconds(product.support_eol[:100], "%Y-%m-%d") or 0.0,
     )
 
 
@@ -226,7 +227,8 @@ class _Lists:
         answer = await web.ask(url, self._way, limit=self._left)
         if answer.status != 200:
             raise NodeError(f"Unable to fetch {url}: {answer.status}")
-        self._left -= len(answer.body) + _OBJECT * answer.body.count(b"{") + _NAME * answer.body.count(b",")
+        commas = sum(map(answer.body.count, (b",", rb"\u002c", rb"\u002C")))
+        self._left -= len(answer.body) + _OBJECT * answer.body.count(b"{") + _NAME * commas
         if self._left < 0:
             raise NodeError(f"{url} lists more than can be kept in memory")
         try:

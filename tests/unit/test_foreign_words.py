@@ -83,8 +83,12 @@ async def test_a_header_with_text_that_is_none() -> None:
 
 @pytest.mark.parametrize(
     "listed",
-    [",".join(f'"{number}":{{}}' for number in range(500_000)), f'"x":{{"products":["{"a,b," * 500_000}"]}}'],
-    ids=["objects", "names"],
+    [
+        ",".join(f'"{number}":{{}}' for number in range(500_000)),
+        f'"x":{{"products":["{"a,b," * 500_000}"]}}',
+        '"x":{"products":["' + r"a\u002cb\u002C" * 500_000 + '"]}',
+    ],
+    ids=["objects", "names", "escaped"],
 )
 async def test_the_lists_of_an_image_server(listed: str) -> None:
     body = f'{{"index":{{{listed}}}}}'

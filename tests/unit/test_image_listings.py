@@ -1,5 +1,7 @@
 """What lists of simplestreams mean: which versions count, and who has a name (spec/images.md 8)."""
 
+import time
+
 import msgspec
 import pytest
 
@@ -97,3 +99,14 @@ def test_a_long_name_of_a_product_takes_no_memory_for_each_version() -> None:
     versions = {f"20180101_{number}": version(combined_sha256=f"{number:064}") for number in range(50)}
     found = read(product(os="x" * 2**20, release_title="y" * 2**20, versions=versions))
     assert 0 < sum(len(one.image.properties["description"]) for one in found.images.values() if one.image) < 2**20
+
+
+@pytest.mark.parametrize("key", ["os", "release", "support_eol"])
+def test_a_long_text_of_a_product_takes_no_time_for_each_version(key: str) -> None:
+    """No other thread runs during a sort."""
+    count = 50 if key == "support_eol" else 3000
+    versions = {f"{2000 + number * 7919 % 3001}0101": version(combined_sha256=A) for number in range(count)}
+    products = [product(versions=versions) | {key: "x" * (12 << 20) + end} for end in ("x", "x")]
+    begun = time.thread_time()
+    read(*products)
+    assert time.thread_time() - begun < 1
