@@ -15,8 +15,10 @@ _CHAINS = """\
   chain source {{
     type filter hook prerouting priority filter; policy accept;
     iifname "{interface}" ether saddr != {hwaddr} drop
+    iifname "{interface}" ether daddr & ff:ff:ff:ff:ff:f0 == 01:80:c2:00:00:00 drop
   }}
 """
+"""The second rule is for what has skipped the guard of the port, and that `ports.join` has the bridge show it."""
 
 
 def apply(plug: Plug, interface: str, hwaddr: str) -> None:

@@ -51,7 +51,10 @@ async def _admit_all(pairs: Iterable[Nic], made: FileIO, guarded: FileIO) -> Non
 
 
 def _admit(nic: Nic, guarded: FileIO) -> None:
-    links.guard(nic)
+    if nic.filtered:
+        links.rejoin(nic)  # liblxc has put it into the bridge as any other.
+    else:
+        links.guard(nic)
     if nic.on_switch:
         openvswitch.add_port(nic.link, nic.host_name, nic.vlan)
     guarded.write(os.fsencode(nic.host_name) + b"\n")

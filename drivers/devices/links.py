@@ -104,7 +104,7 @@ def _connect(kernel: Any, nic: Nic) -> None:
     index = socket.if_nametoindex(nic.host_name)
     guard(nic)
     if nic.link:
-        ports.join(kernel, nic.link, nic.host_name, nic.vlan)
+        ports.join(kernel, nic.link, nic.host_name, nic.vlan, filtered=nic.filtered)
     kernel.link("set", index=index, state="up")
 
 
@@ -128,11 +128,11 @@ def find_alone(nics: Iterable[Nic], interfaces: Mapping[str, Interface]) -> list
 
 
 def rejoin(nic: Nic) -> None:
-    """Puts the host's end of a veth pair into its bridge, when that was made anew. DriverError."""
+    """Puts the host's end of a veth pair into its bridge, guarded, when that was made anew. DriverError."""
     try:
         guard(nic)  # Its former bridge may have been one of Open vSwitch.
         with _kernel() as kernel:
-            ports.join(kernel, nic.link, nic.host_name, nic.vlan)
+            ports.join(kernel, nic.link, nic.host_name, nic.vlan, filtered=nic.filtered)
     except (NetlinkError, OSError) as error:
         raise DriverError(f"Interface {nic.host_name} does not go into {nic.link}: {error.args[-1]}") from None
 

@@ -79,6 +79,7 @@ def _start(plug: Plug) -> list[Part]:
         )
     if kind == "bridged" and is_true(nic.get("security.mac_filtering")):
         filtering.apply(plug, part.host_name, part.hwaddr)
+        return [msgspec.structs.replace(part, filtered=True)]
     return [part]
 
 

@@ -31,15 +31,21 @@ _LINK_LOCAL = (
 )
 """Classic BPF, which a daemon in a user namespace may load too. Not every kernel has `action drop`."""
 
+_ALL_BUT_PAUSE = 0xFFFD
+"""A bit for each of those sixteen addresses. A bridge drops the second in any case, and takes no bit for it."""
 
-def join(kernel: Any, bridge: str, port: str, vlan: int = 0) -> None:
-    """Puts an interface into a bridge and brings it up; `vlan`: of a bridge of Open vSwitch. NetlinkError,
+
+def join(kernel: Any, bridge: str, port: str, vlan: int = 0, *, filtered: bool = False) -> None:
+    """Puts an interface into a bridge and brings it up; `vlan`: of a bridge of Open vSwitch. `filtered`: all frames go
+    through the bridge's rules, those that `guard` drops too: a container skips tc by way of `ifb`. NetlinkError,
     DriverError."""
     index = socket.if_nametoindex(port)
     if openvswitch.is_switch(bridge):
         openvswitch.add_port(bridge, port, vlan)
     else:
         kernel.link("set", index=index, master=socket.if_nametoindex(bridge))
+        if filtered:
+            kernel.brport("set", index=index, group_fwd_mask=_ALL_BUT_PAUSE)
     kernel.link("set", index=index, state="up")
 
 

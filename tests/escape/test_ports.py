@@ -136,6 +136,26 @@ def test_no_frame_with_a_foreign_address_passes_the_filter(guest: Guest) -> None
     assert (heard, _FOREIGN in run(*_enter(guest), "bridge", "fdb")) == (["own"], False)
 
 
+@pytest.mark.parametrize("moment", [*_STARTS, "plugged"])
+def test_nor_one_that_skips_tc_by_way_of_ifb(guest: Guest, moment: str) -> None:
+    """The kernel's mark that a frame has been through tc stays on it in the host's namespace."""
+    filtered = _NIC | {"security.mac_filtering": "true"}
+    guest.plug(eth0={"type": "none"} if moment == "plugged" else filtered)
+    guest.power("start")
+    guest.plug(eth0=filtered)
+    _start_again(guest, moment)
+    python = inside(guest)
+    enter = python[: python.index("/usr/bin/python3")]
+    if subprocess.run([*enter, "ip", "link", "add", "i0", "up", "type", "ifb"], capture_output=True).returncode:
+        pytest.skip("this kernel has no ifb")
+    chain = 'chain out { type filter hook egress device "eth0" priority 0; meta mark 0 meta mark set 1 fwd to "i0"; }'
+    run(*enter, "nft", f"table netdev own {{ {chain}; }}")
+    own, past = (_datagram("0.0.0.0", "255.255.255.255", word) for word in (b"own", b"past"))
+    targets = [_PAST[:5] + bytes([last]) for last in range(16)]
+    heard = _heard(guest, _frame(_ALL, own), *(_frame(one, past, mac) for one in targets for mac in (_OWN, _FOREIGN)))
+    assert (heard, _FOREIGN in run(*_enter(guest), "bridge", "fdb")) == (["own"], False)
+
+
 @pytest.fixture
 def tunnel(guest: Guest) -> Iterator[None]:
     """Another network, in which the container is not, has one."""
