@@ -162,7 +162,7 @@ def _image(product: _Product, version: _Version, serial: str, created_at: float,
         # Cut short, since each version has a copy of its own.
         "description": f"{product.os:.100} {product.release_title:.100} {product.arch}{label} ({serial})",
     }
-    [metadata] = [item for item in version.items.values() if item.ftype == "lxd.tar.xz"]
+    *_, metadata = [item for item in version.items.values() if item.ftype == "lxd.tar.xz"]
     return Image(
         size=0,
         architecture=architecture,

@@ -88,7 +88,7 @@ def _size(value: Any) -> int:
     """The characters of a value, with all that is in it. Each element of a list or a map is an object, which takes as
     much memory as a hundred characters."""
     if isinstance(value, str):
-        return len(value)
+        return len(value) if value.isascii() else 4 * len(value)  # Python may keep each in four bytes.
     if isinstance(value, list):
         return 100 * len(value) + sum(map(_size, value))
     if isinstance(value, Mapping):
