@@ -108,7 +108,7 @@ class Departure:
         contents = await trio.to_thread.run_sync(recovery.read, node.directory / "raft")
         contents = replace(contents, identity=msgspec.structs.replace(contents.identity, cluster=new_cluster()))
         epoch, draft = contents.identity.epoch + 1, Draft(contents.state)
-        self._nouns.remove_others(draft, node.member)
+        self._nouns.remove_others(draft, node.member, is_old=node.bookmark.is_ahead)
         rules.stand_alone(draft, node.member)
         change = draft.transaction("leave", "leave the cluster", node.member)
         fresh = await self._sessions.begin(lambda target: recovery.renew(target, contents, epoch, change))

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
+from lxdnode.node.cluster import unfinished
 from lxdnode.node.containers.containers import Containers
 from lxdnode.node.containers.records import CONTAINERS
 from lxdnode.node.errors import Invalid
@@ -39,15 +40,17 @@ class Nouns:
     def __iter__(self) -> Iterator[Noun]:
         return iter((self.containers, self.images, self.storage, self.networks))
 
-    def remove_others(self, draft: Draft, own: int) -> None:
+    def remove_others(self, draft: Draft, own: int, *, is_old: bool) -> None:
         """Drops all other members and what the documents say of them, as if they were removed by force. Nobody is
-        left then who could tell this one what its documents lack."""
-        self.containers.forget_doubtful(draft)
+        left then who could tell this one what its documents lack, if they are older than its host (`is_old`)."""
         for _id, member in list(draft.all(MEMBERS)):
             if member.number != own and member.phase != "removed":
                 rules.remove(draft, member)
                 for noun in self:
                     noun.remove_member(draft, member.number)
+        if is_old:
+            unfinished.drop(draft, own)
+            self.containers.forget_doubtful(draft)
 
     def check_empty(self, view: View, own: int) -> None:
         """Invalid for a server that has what would be lost with its documents, when it joins."""

@@ -226,7 +226,7 @@ class Recovery:
         """This member is the only one."""
         own = rules.find_member(draft, self._node.member)
         assert own is not None, "a store knows whose it is"
-        self._nouns.remove_others(draft, own.number)
+        self._nouns.remove_others(draft, own.number, is_old=self._node.bookmark.is_ahead)
         draft.put(MEMBERS, str(own.number), msgspec.structs.replace(own, phase="member", voter=True))
 
     def _go_back(self, draft: Draft, present: View) -> None:

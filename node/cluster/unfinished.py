@@ -1,4 +1,4 @@
-"""Work that a backup of the store shows as begun. It has ended since, and nobody here knows how.
+"""Work that a backup of the store, or one older than its host, shows as begun. It has ended since, nobody knows how.
 
 Owns which documents of a backup are not restored; refuses to touch data. A daemon would take such work for that of one
 that died, and delete what has the name by now. Without a document these data are unknown ones (`unknown.py`)."""

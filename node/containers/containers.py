@@ -117,7 +117,7 @@ class Containers(Lifecycle):
     def forget_doubtful(self, draft: Draft) -> None:
         """For a member that goes on alone with documents that are older than its host: forgets the containers that have
         rights on the host. Their files may be another one's by now. These stay, and get documents on request."""
-        for id, container in list(draft.all(CONTAINERS)) if self._node.bookmark.is_ahead else ():
+        for id, container in list(draft.all(CONTAINERS)):
             if container.member == self._node.member and granted_to(draft, expand(draft, id)):
                 logger.warning("old documents give a container no rights (lxd-node adopt)", container=container.name)
                 rules.forget(draft, id)

@@ -6,7 +6,7 @@ import subprocess
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -16,7 +16,7 @@ from lxdnode.node.wire import keypair
 from lxdnode.raft import recovery
 from lxdnode.raft.driver import IDLE_COMMIT
 from tests.cluster.conftest import three_running
-from tests.cluster.test_left_halfway import _PLAYED, at, follower
+from tests.cluster.test_left_halfway import _PLAYED, at, follower, make, mark
 from tests.harness.daemons import ApiError, Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
@@ -234,6 +234,22 @@ def test_nor_when_it_is_recovered_on_those_documents(directory: Path, image: byt
         assert f"container c of {member.name}" in member.command("cluster", "recover", "--yes").stdout.decode()
         assert member.wait_ready(30).get("/1.0/containers") == ["/1.0/containers/plain"]
         assert not runs(member) and (member.mounted / "storage-pools/default/containers/c/rootfs").is_dir()
+
+
+def test_a_recovery_does_not_end_a_deletion_on_the_files_of_the_next_container(directory: Path) -> None:
+    with closing(three_running(_PLAYED, directory, "d")) as made, ThreadPoolExecutor() as pool, ExitStack() as removal:
+        make(member := follower(three := next(made)), "c")
+        flag = removal.enter_context(at(member, "remove"))
+        deleted = pool.submit(member.delete, URL)
+        within(20, "it is condemned", flag.read_text)
+        with forgotten(three, member):
+            removal.close()
+            deleted.result()
+            make(member, "c")
+        member.start().wait_ready_without_quorum()
+        member.command("cluster", "recover", "--yes")
+        member.wait_ready(30)
+        assert mark(member, "c").exists() and mark(member, "c/s").exists()
 
 
 def test_the_end_of_the_host_ends_what_runs_there_all_the_same(three: Cluster, member: Daemon) -> None:
