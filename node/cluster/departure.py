@@ -113,6 +113,8 @@ class Departure:
         change = draft.transaction("leave", "leave the cluster", node.member)
         fresh = await self._sessions.begin(lambda target: recovery.renew(target, contents, epoch, change))
         self._nouns.containers.keep_unknown(View(fresh.log.state))
+        if node.bookmark.is_ahead:
+            self._sessions.mark_old()
         await self._sessions.adopt(fresh)
         self._become(fresh.log, node.member)
         self._sessions.keep(f"{KEPT}{epoch}")

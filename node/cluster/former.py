@@ -17,9 +17,10 @@ from lxdnode.drivers.images.architectures import canonical, host_architectures
 from lxdnode.drivers.storage.base import Kind, Volume, root_of
 from lxdnode.drivers.storage.keys import MAPS
 from lxdnode.drivers.storage.registry import find as find_driver
-from lxdnode.node.cluster.sessions import KEPT
+from lxdnode.node.cluster.sessions import KEPT, OLD
 from lxdnode.node.containers.backups import format as backup_format
 from lxdnode.node.containers.backups.format import Saved
+from lxdnode.node.containers.backups.rights import granted_to
 from lxdnode.node.containers.records import CONTAINERS, expand
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import NotFound
@@ -47,11 +48,13 @@ class Former:
 
 @dataclass(frozen=True)
 class Store:
-    """A store of before; `member`: the number of this server in it."""
+    """A store of before; `member`: the number of this server in it. One that `is_old` says nothing of containers with
+    rights on the host: their files may be another one's by now."""
 
     name: str
     view: View
     member: int
+    is_old: bool
 
     def find(self, pool: str, volume: Volume) -> Former | None:
         """What it says of a volume of this server."""
@@ -84,19 +87,23 @@ class Store:
         found = expand(self.view, id)
         if snapshot:
             found = snapshot_rules.as_container(self.view, id, snapshot_rules.find(self.view, id, snapshot)[1])
+        if self.is_old and granted_to(self.view, found):
+            return None
         return Former(backup_format.saved(found), f"as in {self.name}", id)
 
 
 def stores(directory: Path) -> Iterator[Store]:
     """Those that are kept in a state directory, the newest first. Blocks: each is read and verified."""
     kept = [path for path in directory.glob(f"{KEPT}*") if path.name.removeprefix(KEPT).isdigit()]
+    is_old = False
     for path in sorted(kept, key=lambda path: int(path.name.removeprefix(KEPT)), reverse=True):
+        is_old = is_old or (path / OLD).exists()  # Those before it are older still.
         try:
             contents = recovery.read(path)
         except (OSError, Damaged) as error:
             logger.warning("a store of before cannot be read", directory=str(path), error=str(error))
         else:
-            yield Store(path.name, View(contents.state), contents.identity.member)
+            yield Store(path.name, View(contents.state), contents.identity.member, is_old)
 
 
 def recall(pool: str, volume: Volume, path: Path, known: Iterable[Store], host: Range | None) -> Former:

@@ -216,6 +216,8 @@ class Recovery:
         """Makes the new epoch this member's store."""
         node, epoch = self._node, session.log.identity.epoch
         self._nouns.containers.keep_unknown(View(session.log.state))
+        if node.bookmark.is_ahead:
+            self._sessions.mark_old()
         await self._sessions.adopt(session)
         node.become(session.log, node.member)
         self._sessions.follow()

@@ -64,6 +64,8 @@ class Session:
 
 KEPT = "raft.before-epoch-"
 """The name of the store that a recovery has replaced, before the number of the new epoch."""
+OLD = "older-than-host"
+"""An empty file in a store that was replaced while it lacked what had been done on this host."""
 
 
 class Sessions:
@@ -126,6 +128,11 @@ class Sessions:
         shutil.rmtree(self._other, ignore_errors=True)
         await trio.to_thread.run_sync(make, self._other)
         return await self._started(Log.open(self._other, self._dial))
+
+    def mark_old(self) -> None:
+        """Says of the current store, before it is replaced and kept, that it is older than this host."""
+        (self._store / OLD).touch(0o600)
+        sync_folder(self._store)
 
     async def adopt(self, session: Session) -> None:
         """Makes a session the current one; the store before stays in `raft.new/` until `forget`."""

@@ -234,6 +234,8 @@ def test_nor_when_it_is_recovered_on_those_documents(directory: Path, image: byt
         assert f"container c of {member.name}" in member.command("cluster", "recover", "--yes").stdout.decode()
         assert member.wait_ready(30).get("/1.0/containers") == ["/1.0/containers/plain"]
         assert not runs(member) and (member.mounted / "storage-pools/default/containers/c/rootfs").is_dir()
+        member.command("adopt", "--yes")
+        assert "security.privileged" not in member.get(URL)["expanded_config"]
 
 
 def test_a_recovery_does_not_end_a_deletion_on_the_files_of_the_next_container(directory: Path) -> None:
