@@ -20,7 +20,7 @@ from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.node.cluster.sessions import KEPT, OLD
 from lxdnode.node.containers.backups import format as backup_format
 from lxdnode.node.containers.backups.format import Saved
-from lxdnode.node.containers.backups.rights import granted_to
+from lxdnode.node.containers.backups.rights import is_doubtful
 from lxdnode.node.containers.records import CONTAINERS, expand
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import NotFound
@@ -49,7 +49,7 @@ class Former:
 @dataclass(frozen=True)
 class Store:
     """A store of before; `member`: the number of this server in it. One that `is_old` says nothing of containers with
-    rights on the host: their files may be another one's by now."""
+    rights on the host, or ephemeral ones: their files may be another one's by now."""
 
     name: str
     view: View
@@ -87,7 +87,7 @@ class Store:
         found = expand(self.view, id)
         if snapshot:
             found = snapshot_rules.as_container(self.view, id, snapshot_rules.find(self.view, id, snapshot)[1])
-        if self.is_old and granted_to(self.view, found):
+        if self.is_old and is_doubtful(self.view, found):
             return None
         return Former(backup_format.saved(found), f"as in {self.name}", id)
 

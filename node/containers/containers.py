@@ -9,7 +9,7 @@ import trio
 
 from lxdnode.node.containers import logs, rules
 from lxdnode.node.containers.backups.backups import Backups
-from lxdnode.node.containers.backups.rights import granted_to
+from lxdnode.node.containers.backups.rights import is_doubtful
 from lxdnode.node.containers.boot import Boot
 from lxdnode.node.containers.changes import ContainerChanges
 from lxdnode.node.containers.intents import MOVES, forget_taken, unfinished
@@ -116,10 +116,12 @@ class Containers(Lifecycle):
 
     def forget_doubtful(self, draft: Draft) -> None:
         """For a member that goes on alone with documents that are older than its host: forgets the containers that have
-        rights on the host. Their files may be another one's by now. These stay, and get documents on request."""
+        rights on the host or are ephemeral. Their files may be another one's. These stay, and can be adopted."""
         for id, container in list(draft.all(CONTAINERS)):
-            if container.member == self._node.member and granted_to(draft, expand(draft, id)):
-                logger.warning("old documents give a container no rights (lxd-node adopt)", container=container.name)
+            if container.member == self._node.member and is_doubtful(draft, expand(draft, id)):
+                logger.warning(
+                    "old documents are not believed of a container (lxd-node adopt)", container=container.name
+                )
                 rules.forget(draft, id)
 
     def keep_unknown(self, view: View) -> None:

@@ -254,6 +254,24 @@ def test_a_recovery_does_not_end_a_deletion_on_the_files_of_the_next_container(d
         assert mark(member, "c").exists() and mark(member, "c/s").exists()
 
 
+def test_a_recovery_does_not_make_the_next_container_ephemeral(directory: Path, image: bytes) -> None:
+    with closing(three_running(_PLAYED, directory, "e")) as made:
+        member = follower(three := next(made))
+        member.post("/1.0/images", image)
+        create(member)
+        member.patch(URL, {"ephemeral": True})
+        start(member)
+        with forgotten(three, member):
+            member.put(f"{URL}/state", {"action": "stop", "force": True})
+            create(member)
+            start(member)
+        member.start().wait_ready_without_quorum()
+        member.command("cluster", "recover", "--yes")
+        member.wait_ready(30).command("adopt", "--yes")
+        member.put(f"{URL}/state", {"action": "stop", "force": True})
+        assert mark(member, "c").with_name("rootfs").is_dir()
+
+
 def test_the_end_of_the_host_ends_what_runs_there_all_the_same(three: Cluster, member: Daemon) -> None:
     with forgotten(three, member):
         create(member)
