@@ -58,6 +58,6 @@ def progress(what: str) -> Iterator[None]:
 def show_losses(lost: Sequence[str]) -> None:
     """Says what the cluster will not know any more; the data stay where they are."""
     if lost:
-        click.echo("Given up, as other members have it (its data stay there):")
+        click.echo("Given up (its data stay where they are):")
     for one in sorted(lost):
         click.echo(f"  {one}")

@@ -3,10 +3,11 @@
 Owns where either is found, and the words that say so; refuses to write anything (`unknown.py` does)."""
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+import msgspec
 import structlog
 
 from lxdnode.drivers.errors import DriverError
@@ -20,7 +21,7 @@ from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.node.cluster.sessions import KEPT, OLD
 from lxdnode.node.containers.backups import format as backup_format
 from lxdnode.node.containers.backups.format import Saved
-from lxdnode.node.containers.backups.rights import is_doubtful
+from lxdnode.node.containers.backups.rights import granted_to
 from lxdnode.node.containers.records import CONTAINERS, expand
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import NotFound
@@ -87,7 +88,7 @@ class Store:
         found = expand(self.view, id)
         if snapshot:
             found = snapshot_rules.as_container(self.view, id, snapshot_rules.find(self.view, id, snapshot)[1])
-        if self.is_old and is_doubtful(self.view, found):
+        if self.is_old and (found.container.ephemeral or granted_to(self.view, found)):
             return None
         return Former(backup_format.saved(found), f"as in {self.name}", id)
 
@@ -109,8 +110,9 @@ def stores(directory: Path) -> Iterator[Store]:
 def recall(pool: str, volume: Volume, path: Path, known: Iterable[Store], host: Range | None) -> Former:
     """What a volume was, by the first store that knows it, else by its files below `path`. DriverError when these are
     none of a container. Blocks."""
-    if found := next(filter(None, (store.find(pool, volume) for store in known)), None):
-        return found
+    for store in known:
+        if found := store.find(pool, volume):
+            return _with_owners_found(found, path, host) if store.is_old else found
     if volume.kind is Kind.CUSTOM_SNAPSHOT:
         raise DriverError("no store of before says of which volume it is a snapshot: save what you need, and forget it")
     if volume.kind is Kind.CUSTOM:
@@ -120,6 +122,16 @@ def recall(pool: str, volume: Volume, path: Path, known: Iterable[Store], host: 
         custom = Custom(name=name, member=0, config=config, prefix=volume.name.removesuffix(name))
         return Former(custom, "without configuration")
     return Former(_guess(volume.name, path, host), _GUESSED)
+
+
+def _with_owners_found(former: Former, path: Path, host: Range | None) -> Former:
+    """With the id map that the files have: by an older one they would be shifted twice."""
+    was = former.was
+    if isinstance(was, Saved):
+        maps = {"volatile.last_state.idmap": _map_on_disk(root_of(path), host)}
+    else:
+        maps = dict.fromkeys(MAPS, _map_on_disk(path, host))
+    return replace(former, was=msgspec.structs.replace(was, config={**was.config, **maps}))
 
 
 def _guess(name: str, volume: Path, host: Range | None) -> Saved:

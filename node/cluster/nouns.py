@@ -50,7 +50,9 @@ class Nouns:
                     noun.remove_member(draft, member.number)
         if is_old:
             unfinished.drop(draft, own)
-            self.containers.forget_doubtful(draft)
+            # The files of a name may be another object's by now, or have other owners. They can be adopted.
+            self.containers.remove_member(draft, own)
+            self.storage.forget_volumes(draft, own)
 
     def check_empty(self, view: View, own: int) -> None:
         """Invalid for a server that has what would be lost with its documents, when it joins."""

@@ -4,12 +4,10 @@ Owns what a start of the daemon does for them, and in which order; the work itse
 
 from functools import partial
 
-import structlog
 import trio
 
 from lxdnode.node.containers import logs, rules
 from lxdnode.node.containers.backups.backups import Backups
-from lxdnode.node.containers.backups.rights import is_doubtful
 from lxdnode.node.containers.boot import Boot
 from lxdnode.node.containers.changes import ContainerChanges
 from lxdnode.node.containers.intents import MOVES, forget_taken, unfinished
@@ -28,8 +26,6 @@ from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft, View
-
-logger = structlog.get_logger(__name__)
 
 
 class Containers(Lifecycle):
@@ -112,16 +108,6 @@ class Containers(Lifecycle):
         """Deletes the containers of a member that is removed by force: their data went with it."""
         for id, container in draft.all(CONTAINERS):
             if container.member == number:
-                rules.forget(draft, id)
-
-    def forget_doubtful(self, draft: Draft) -> None:
-        """For a member that goes on alone with documents that are older than its host: forgets the containers that have
-        rights on the host or are ephemeral. Their files may be another one's. These stay, and can be adopted."""
-        for id, container in list(draft.all(CONTAINERS)):
-            if container.member == self._node.member and is_doubtful(draft, expand(draft, id)):
-                logger.warning(
-                    "old documents are not believed of a container (lxd-node adopt)", container=container.name
-                )
                 rules.forget(draft, id)
 
     def keep_unknown(self, view: View) -> None:

@@ -133,6 +133,10 @@ class Storage(Pools):
     def remove_member(self, draft: Draft, number: int) -> None:
         """Drops a member's parts, and the documents of its volumes."""
         super().remove_member(draft, number)
+        self.forget_volumes(draft, number)
+
+    def forget_volumes(self, draft: Draft, number: int) -> None:
+        """Drops the documents of a member's volumes; their data stay."""
         for pool_id, _pool in list(draft.all(POOLS)):
             for id, volume in list(draft.all(VOLUMES, pool_id)):
                 if volume.member == number:

@@ -221,21 +221,48 @@ def test_files_do_not_start_as_the_container_that_had_their_name(three: Cluster,
 
 
 def test_nor_when_it_is_recovered_on_those_documents(directory: Path, image: bytes) -> None:
-    """The files stay, as unknown ones. A container without such rights keeps its documents."""
+    """The files stay, as unknown ones. A container without such rights is adopted as it was."""
     with closing(three_running(_PLAYED, directory, "r")) as made:
         member = follower(three := next(made))
         member.post("/1.0/images", image)
         member.post(f"/1.0/containers?target={member.name}", {"name": "plain", "source": {"type": "none"}})
+        member.patch("/1.0/containers/plain", {"config": {"user.note": "kept"}})
         create(member, {"security.privileged": "true", "boot.autostart": "true"})
         with forgotten(three, member):
             member.delete(URL)
             create(member)
         member.start().wait_ready_without_quorum()
         assert f"container c of {member.name}" in member.command("cluster", "recover", "--yes").stdout.decode()
-        assert member.wait_ready(30).get("/1.0/containers") == ["/1.0/containers/plain"]
+        assert member.wait_ready(30).get("/1.0/containers") == []
         assert not runs(member) and (member.mounted / "storage-pools/default/containers/c/rootfs").is_dir()
         member.command("adopt", "--yes")
         assert "security.privileged" not in member.get(URL)["expanded_config"]
+        assert member.get("/1.0/containers/plain")["config"]["user.note"] == "kept"
+
+
+def test_no_files_are_shifted_twice_after_such_a_recovery(directory: Path, image: bytes) -> None:
+    with closing(three_running(_PLAYED, directory, "t")) as made:
+        member = follower(three := next(made))
+        member.post("/1.0/images", image)
+        member.post(f"/1.0/storage-pools/default/volumes?target={member.name}", {"name": "v", "type": "custom"})
+        create(member)
+        disk = {"devices": {"d": {"type": "disk", "pool": "default", "source": "v", "path": "/mnt"}}}
+        member.patch(URL, disk)
+
+        def owners_after_a_start() -> list[int]:
+            start(member)
+            member.put(f"{URL}/state", {"action": "stop", "force": True})
+            pool = member.mounted / "storage-pools/default"
+            return [path.stat().st_uid for path in (pool / "containers/c/rootfs/bin", *pool.glob("custom/*v"))]
+
+        with at(member, "shifts"):
+            with forgotten(three, member):
+                owners = owners_after_a_start()
+            member.start().wait_ready_without_quorum()
+            member.command("cluster", "recover", "--yes")
+            member.wait_ready(30).command("adopt", "--yes")
+            member.patch(URL, disk)
+            assert owners_after_a_start() == owners and all(owners) and len(owners) == 2
 
 
 def test_a_recovery_does_not_end_a_deletion_on_the_files_of_the_next_container(directory: Path) -> None:

@@ -129,7 +129,7 @@ def test_who_was_removed_while_it_was_down_keeps_its_data(three: Cluster) -> Non
     disks = three[3].directory / "disks"
     disks.rename(disks.with_name("away"))
     told = three[1].command("cluster", "remove", "--force", "m3").stdout.decode()
-    assert "Given up, as other members have it (its data stay there):\n  container precious of m3\n" in told
+    assert "Given up (its data stay where they are):\n  container precious of m3\n" in told
     three[3].start()
     within(20, "it says what it keeps", lambda: "storage pool fast, not mounted" in three[3].output())
     words = 'this server was removed from its cluster, and keeps what only it has. .* "lxd-node cluster leave" makes it'

@@ -65,11 +65,6 @@ def granted_to(view: View, found: Expanded) -> list[str]:
     return granted(found.config, found.devices, _bridges(view))
 
 
-def is_doubtful(view: View, found: Expanded) -> bool:
-    """Whether a container would give the files of another one such rights, or delete them at its stop."""
-    return found.container.ephemeral or bool(granted_to(view, found))
-
-
 def _is_more(value: str, most: int) -> bool:
     try:
         return parse_integer(value) > most
