@@ -18,7 +18,7 @@ from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError, explain
 from lxdnode.drivers.network import openvswitch, ports
 from lxdnode.drivers.runtime.configure import Nic, Own
-from lxdnode.drivers.runtime.netlink import Interface, network_namespace
+from lxdnode.drivers.runtime.netlink import Interface, Kernel, network_namespace
 
 _POLICER = "49152"
 """Its place among the filters of an interface: behind that of `ports.guard`, and where the kernel put it for former
@@ -67,7 +67,7 @@ def _bring_up(nic: Nic, pid: int) -> None:
         with _kernel() as kernel:
             _connect(kernel, nic)
         complete(nic, pid)
-    with network_namespace(f"/proc/{pid}/ns/net"), _kernel() as inside:
+    with _inside(f"/proc/{pid}/ns/net") as inside:
         inside.link("set", index=socket.if_nametoindex(nic.name), state="up")
 
 
@@ -187,7 +187,7 @@ def detach(nic: Nic, namespace: str) -> None:
                     kernel.link("del", index=socket.if_nametoindex(nic.host_name))
             _forget_port(nic)
             return
-        with open("/proc/thread-self/ns/net") as home, network_namespace(namespace), _kernel() as inside:
+        with open("/proc/thread-self/ns/net") as home, _inside(namespace) as inside:
             if nic.type == "macvlan":
                 for index in inside.link_lookup(ifname=nic.name):
                     inside.link("del", index=index)
@@ -359,4 +359,11 @@ async def _tc(*words: str) -> None:
 @contextmanager
 def _kernel() -> Iterator[Any]:
     with IPRoute() as kernel:
+        yield kernel
+
+
+@contextmanager
+def _inside(namespace: str) -> Iterator[Any]:
+    """The same in the network of a container. pyroute2 does not ask who has answered."""
+    with network_namespace(namespace), Kernel() as own, IPRoute(use_socket=own) as kernel:
         yield kernel

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import islice
+from typing import Any
 
 _RTM_NEWLINK, _RTM_GETLINK, _RTM_NEWADDR, _RTM_GETADDR = 16, 18, 20, 22
 _DUMP, _DONE, _ERROR = 0x301, 3, 2
@@ -61,18 +62,33 @@ class Interface:
     addresses: list[Address] = field(default_factory=list)
 
 
+class Kernel(socket.socket):
+    """A socket in the network namespace of the calling thread, whose `recvfrom` hears the kernel alone. Root in a
+    container may send to each socket in its network, and could answer in the kernel's place."""
+
+    def __init__(self) -> None:
+        super().__init__(socket.AF_NETLINK, socket.SOCK_DGRAM, socket.NETLINK_ROUTE)
+        self.connect((0, 0))  # Others are refused once this returns, but it has its number a moment before.
+
+    def recvfrom(self, size: int, flags: int = 0, /) -> tuple[bytes, Any]:
+        while True:
+            data, sender = super().recvfrom(size, flags)
+            if sender[0] == 0:
+                return data, sender
+
+
 def interfaces_of(pid: int) -> list[Interface]:
     """The interfaces in the network namespace of a process, the first ones if there are very many. OSError when it has
     gone."""
     with network_namespace(f"/proc/{pid}/ns/net"):
-        links, addresses = _open(), _open()
+        links, addresses = Kernel(), Kernel()
     with links, addresses:
         return _read(links, addresses, _MOST)
 
 
 def own_interfaces() -> dict[str, Interface]:
     """The interfaces of the daemon's own network namespace, by name."""
-    with _open() as links, _open() as addresses:
+    with Kernel() as links, Kernel() as addresses:
         return {found.name: found for found in _read(links, addresses)}
 
 
@@ -83,23 +99,19 @@ def filter_incoming(index: int, steps: Sequence[bytes]) -> None:
     options = _attribute(_TCA_OPTIONS, program + _attribute(_TCA_BPF_FLAGS, struct.pack("=I", _DIRECT_ACTION)))
     queue = struct.pack("=4xiIII", index, _INGRESS, _INGRESS_PARENT, 0)
     first = struct.pack("=4xiIII", index, 1, _INGRESS, 1 << 16 | socket.htons(_ETH_P_ALL))
-    with _open() as kernel:
+    with Kernel() as kernel:
         _replace(kernel, _RTM_NEWQDISC, queue + _attribute(_TCA_KIND, b"ingress\0"))
         _replace(kernel, _RTM_NEWTFILTER, first + _attribute(_TCA_KIND, b"bpf\0") + options)
 
 
-def _replace(kernel: socket.socket, kind: int, body: bytes) -> None:
+def _replace(kernel: Kernel, kind: int, body: bytes) -> None:
     kernel.send(struct.pack("=IHHII", 16 + len(body), kind, _REPLACE, 1, 0) + body)
-    if number := -struct.unpack_from("=i", kernel.recv(1 << 16), 16)[0]:
+    if number := -struct.unpack_from("=i", kernel.recvfrom(1 << 16)[0], 16)[0]:
         raise OSError(number, os.strerror(number))
 
 
 def _attribute(kind: int, value: bytes) -> bytes:
     return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
-
-
-def _open() -> socket.socket:
-    return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE)
 
 
 @contextmanager
@@ -127,7 +139,7 @@ def _enter(namespace: int) -> None:
         raise OSError(number, os.strerror(number))
 
 
-def _read(links: socket.socket, addresses: socket.socket, most: int | None = None) -> list[Interface]:
+def _read(links: Kernel, addresses: Kernel, most: int | None = None) -> list[Interface]:
     """By a socket for each question: one that was not heard to its end answers no other."""
     found: dict[int, Interface] = {}
     for body in islice(_dump(links, _RTM_GETLINK, struct.pack("=BxHiII", 0, 0, 0, 0, 0), _RTM_NEWLINK), most):
@@ -144,11 +156,11 @@ def _read(links: socket.socket, addresses: socket.socket, most: int | None = Non
     return list(found.values())
 
 
-def _dump(query: socket.socket, kind: int, header: bytes, answer: int) -> Iterator[bytes]:
+def _dump(query: Kernel, kind: int, header: bytes, answer: int) -> Iterator[bytes]:
     """The bodies of all messages that answer a dump request."""
     query.send(struct.pack("=IHHII", 16 + len(header), kind, _DUMP, 1, 0) + header)
     while True:
-        data = query.recv(1 << 16)
+        data, _ = query.recvfrom(1 << 16)
         while data:
             length, found, _, _, _ = struct.unpack_from("=IHHII", data)
             if found == _DONE:
