@@ -16,7 +16,7 @@ from lxdnode.drivers.host.idmap import SMALLEST_RANGE, Range
 from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.architectures import canonical, host_architectures
 from lxdnode.drivers.storage.base import Kind, Volume, root_of
-from lxdnode.drivers.storage.keys import MAPS
+from lxdnode.drivers.storage.keys import LAST_MAP, MAPS
 from lxdnode.drivers.storage.registry import find as find_driver
 from lxdnode.node.cluster.sessions import KEPT, OLD
 from lxdnode.node.containers.backups import format as backup_format
@@ -128,9 +128,10 @@ def _with_owners_found(former: Former, path: Path, host: Range | None) -> Former
     """With the id map that the files have: by an older one they would be shifted twice."""
     was = former.was
     if isinstance(was, Saved):
-        maps = {"volatile.last_state.idmap": _map_on_disk(root_of(path), host)}
+        key = "volatile.last_state.idmap"
+        maps = {key: _map_on_disk(root_of(path), host, was.config.get(key, ""))}
     else:
-        maps = dict.fromkeys(MAPS, _map_on_disk(path, host))
+        maps = dict.fromkeys(MAPS, _map_on_disk(path, host, was.config.get(LAST_MAP, "")))
     return replace(former, was=msgspec.structs.replace(was, config={**was.config, **maps}))
 
 
@@ -153,9 +154,12 @@ def _guess(name: str, volume: Path, host: Range | None) -> Saved:
     )
 
 
-def _map_on_disk(root: Path, host: Range | None) -> str:
-    """Where files are shifted, the container's root is one of the ids that this host gives to containers."""
-    owner = root.stat().st_uid
+def _map_on_disk(root: Path, host: Range | None, recorded: str = "") -> str:
+    """Where files are shifted, their directory has one of the ids that this host gives to containers. That of a volume
+    is often a user's: the `recorded` map stays if it has such a user."""
+    owner, known = root.stat().st_uid, idmap.decode(recorded)
+    if idmap.holds(known, owner) and idmap.to_container(known, owner, owner)[0] < SMALLEST_RANGE:
+        return recorded
     if host is None or owner < host.base:
         return idmap.encode(())
-    return idmap.encode(host.whole() if owner == host.base else host.part(owner, SMALLEST_RANGE))
+    return idmap.encode(host.whole() if owner < host.base + SMALLEST_RANGE else host.part(owner, SMALLEST_RANGE))

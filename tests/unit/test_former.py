@@ -20,9 +20,10 @@ HOST = Range(1000000, 10 * SMALLEST_RANGE)
     [
         (0, ()),
         (HOST.base, HOST.whole()),
+        (HOST.base + 999, HOST.whole()),
         (HOST.base + SMALLEST_RANGE, HOST.part(HOST.base + SMALLEST_RANGE, SMALLEST_RANGE)),
     ],
-    ids=["as they are", "shifted", "shifted for an isolated container"],
+    ids=["as they are", "shifted", "a user's", "shifted for an isolated container"],
 )
 def test_the_owners_of_a_custom_volume_are_told_by_its_own(tmp_path: Path, owner: int, shifted: idmap.IdMap) -> None:
     """Without that, a container that gets the volume would have its files shifted a second time."""
