@@ -10,7 +10,7 @@ from lxdnode.node.containers import logs, rules
 from lxdnode.node.containers.backups.backups import Backups
 from lxdnode.node.containers.boot import Boot
 from lxdnode.node.containers.changes import ContainerChanges
-from lxdnode.node.containers.intents import MOVES, forget_taken, unfinished
+from lxdnode.node.containers.intents import MOVES, VOLUMES, forget_taken, unfinished
 from lxdnode.node.containers.lifecycle import Lifecycle
 from lxdnode.node.containers.migrations.migrations import Migrations
 from lxdnode.node.containers.moves.moves import Moves
@@ -111,11 +111,12 @@ class Containers(Lifecycle):
                 rules.forget(draft, id)
 
     def keep_unknown(self, view: View) -> None:
-        """Has the data stay of containers that were on the move and of which the documents of `view`, which are about
-        to be this member's, say nothing: whoever settled such a move would take them for deleted."""
-        for id in self._node.notes.names(MOVES):
-            if view.get(CONTAINERS, id) is None:
-                self._node.notes.delete(MOVES, id)
+        """Has the data stay of containers that were being made or moved and of which the documents of `view`, which
+        are about to be this member's, say nothing: whoever ended that work would take them for deleted."""
+        for kind in (MOVES, VOLUMES):
+            for id in self._node.notes.names(kind):
+                if view.get(CONTAINERS, id) is None:
+                    self._node.notes.delete(kind, id, durably=True)
 
     def give_up(self, before: View) -> None:
         """Frees what others keep for the containers of members that were there `before`, and were lost since."""

@@ -92,6 +92,7 @@ class VolumeSnapshots:
             await driver.copy_volume(on_host(volume), snapshot_on_host(fresh, volume.config))
             confirm = partial(snapshot_rules.change, volume=id, ids=[fresh], phase="created")
             await self._write(author, f"snapshot volume {volume.name}/{name}", confirm, undo)
+        await self._node.bookmark.move()  # Older documents would have it removed after a recovery.
 
     async def reserve(self, id: str, snapshots: Mapping[str, VolumeSnapshot], author: str) -> None:
         """Writes that the data of some snapshots are made next, by who holds the volume."""

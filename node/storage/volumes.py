@@ -98,6 +98,7 @@ class Volumes:
             undo.add(f"delete volume {volume.name}", driver.delete_volume, on_host(fresh))
             await apply_size(driver, fresh)  # A copy has the limit of its source.
             await self._write(author, request, confirm, undo)
+        await self._node.bookmark.move()  # Older documents would have it removed after a recovery.
 
     async def _check_free(self, driver: Driver, fresh: Volume) -> None:
         """NodeError when data that no document knows lie where a custom volume is to be. They would be removed with a

@@ -68,6 +68,7 @@ class Snapshots:
             await self._node.store.transact(
                 lambda draft: snapshot_rules.confirm(draft, container, id), author=author, request=request, undo=undo
             )
+        await self._node.bookmark.move()  # Older documents would have it removed after a recovery.
         return name
 
     def _check_state(self, container: str) -> Live:

@@ -1,0 +1,102 @@
+"""A member is recovered on documents that lack its last work: no data are lost by that."""
+
+import os
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from lxdnode.node.containers.intents import VOLUMES, VolumeWork
+from lxdnode.node.durable import Notes
+from tests.cluster.conftest import three_running
+from tests.cluster.test_left_halfway import _PLAYED, at, follower, make, mark
+from tests.cluster.test_old_documents import URL, create, forgotten, start
+from tests.harness.daemons import Cluster, Daemon
+
+pytestmark = pytest.mark.slow
+CUSTOM = "/1.0/storage-pools/default/volumes"
+
+
+@pytest.fixture
+def three(directory: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    yield from three_running(_PLAYED, directory, request.param)
+
+
+def recover(member: Daemon) -> None:
+    member.start().wait_ready_without_quorum()
+    member.command("cluster", "recover", "--yes")
+    member.wait_ready(30)
+
+
+def make_volume(member: Daemon) -> None:
+    member.post(f"{CUSTOM}?target={member.name}", {"name": "v", "type": "custom"})
+    (volume(member) / "mark").touch()
+
+
+def volume(member: Daemon) -> Path:
+    return member.mounted / "storage-pools/default/custom/default_v"
+
+
+@pytest.mark.parametrize("three", ["v"], indirect=True)
+def test_no_deletion_is_ended_on_the_next_volume(three: Cluster) -> None:
+    make_volume(member := follower(three))
+    with ThreadPoolExecutor() as pool, ExitStack() as removal:
+        removal.enter_context(at(member, "purge"))
+        deleted = pool.submit(member.delete, f"{CUSTOM}/custom/v")
+        time.sleep(1)  # Until it is condemned.
+        with forgotten(three, member):
+            removal.close()
+            deleted.result()
+            make_volume(member)
+    recover(member)
+    time.sleep(2)  # For the reconciler.
+    assert (volume(member) / "mark").exists()
+
+
+@pytest.mark.parametrize("three", ["s"], indirect=True)
+def test_no_deletion_is_ended_on_the_next_snapshot(three: Cluster) -> None:
+    make(member := follower(three), "c")
+    with ThreadPoolExecutor() as pool, ExitStack() as removal:
+        removal.enter_context(at(member, "purge"))
+        deleted = pool.submit(member.delete, f"{URL}/snapshots/s")
+        time.sleep(1)  # Until it is condemned.
+        with forgotten(three, member):
+            removal.close()
+            deleted.result()
+            member.post(f"{URL}/snapshots", {"name": "s"})
+    recover(member)
+    assert mark(member, "c/s").exists()
+
+
+@pytest.mark.parametrize("three", ["n"], indirect=True)
+def test_a_note_that_a_power_cut_brought_back_deletes_no_container(three: Cluster) -> None:
+    make(member := follower(three), "c")
+    with forgotten(three, member):
+        make(member, "other")
+    Notes(member.directory / "notes").put(VOLUMES, "its-id", VolumeWork("create", "default", "c"))
+    recover(member)
+    assert mark(member, "c").exists()
+
+
+@pytest.mark.parametrize("three", ["u"], indirect=True)
+def test_a_volume_that_belongs_to_a_user_keeps_its_owners(three: Cluster, image: bytes) -> None:
+    (member := follower(three)).post("/1.0/images", image)
+    make_volume(member)
+    create(member)
+
+    def owners_after_a_start() -> tuple[int, int]:
+        member.patch(URL, {"devices": {"d": {"type": "disk", "pool": "default", "source": "v", "path": "/mnt"}}})
+        start(member)
+        member.put(f"{URL}/state", {"action": "stop", "force": True})
+        return volume(member).stat().st_uid, (volume(member) / "mark").stat().st_uid
+
+    root = owners_after_a_start()[0]
+    os.chown(volume(member), root + 999, root + 999)
+    with forgotten(three, member):
+        make(member, "other")
+    recover(member)
+    member.command("adopt", "--yes")
+    assert owners_after_a_start() == (root + 999, root)
