@@ -2,7 +2,7 @@
 
 Owns where either is found, and the words that say so; refuses to write anything (`unknown.py` does)."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -33,7 +33,7 @@ from lxdnode.raft import recovery
 from lxdnode.raft.framing import Damaged
 
 logger = structlog.get_logger(__name__)
-_GUESSED = "guessed by its files, with the profile default: look at it before it starts"
+_GUESSED = "guessed by its files, {}: look at it before it starts"
 
 
 @dataclass(frozen=True)
@@ -107,7 +107,7 @@ def stores(directory: Path) -> Iterator[Store]:
             yield Store(path.name, View(contents.state), contents.identity.member, is_old)
 
 
-def recall(pool: str, volume: Volume, path: Path, known: Iterable[Store], host: Range | None) -> Former:
+def recall(pool: str, volume: Volume, path: Path, known: Sequence[Store], host: Range | None) -> Former:
     """What a volume was, by the first store that knows it, else by its files below `path`. DriverError when these are
     none of a container. Blocks."""
     for store in known:
@@ -121,7 +121,10 @@ def recall(pool: str, volume: Volume, path: Path, known: Iterable[Store], host: 
         name = volume.name.removeprefix(PREFIX) or volume.name
         custom = Custom(name=name, member=0, config=config, prefix=volume.name.removesuffix(name))
         return Former(custom, "without configuration")
-    return Former(_guess(volume.name, path, host), _GUESSED)
+    guessed = _guess(volume.name, path, host)
+    if any(store.is_old for store in known):  # So may the profile be, and give rights that it had lost.
+        return Former(msgspec.structs.replace(guessed, profiles=[]), _GUESSED.format("without profiles"))
+    return Former(guessed, _GUESSED.format("with the profile default"))
 
 
 def _with_owners_found(former: Former, path: Path, host: Range | None) -> Former:

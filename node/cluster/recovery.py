@@ -81,7 +81,7 @@ class Recovery:
         """What `recover`, or `restore` with a backup, gives up of the other members, in words: containers, custom
         volumes, and images that only they have. Blocks. Invalid."""
         before = Draft(self._node.log.state if backup is None else _read(backup).state)
-        self._survive(before)
+        self._survive(before, is_backup=backup is not None)
         left = set(_inventory(before))
         return [words for words, member in _inventory(before.peek) if (words, member) not in left]
 
@@ -224,11 +224,11 @@ class Recovery:
         kept = self._sessions.keep(f"{KEPT}{epoch}")  # Last: the member works also when this fails.
         return Renewed(epoch, contents.position.index, contents.commit, str(kept), asked)
 
-    def _survive(self, draft: Draft) -> None:
-        """This member is the only one."""
+    def _survive(self, draft: Draft, *, is_backup: bool = False) -> None:
+        """This member is the only one. Who restores a backup wants its documents, however old."""
         own = rules.find_member(draft, self._node.member)
         assert own is not None, "a store knows whose it is"
-        self._nouns.remove_others(draft, own.number, is_old=self._node.bookmark.is_ahead)
+        self._nouns.remove_others(draft, own.number, is_old=self._node.bookmark.is_ahead and not is_backup)
         draft.put(MEMBERS, str(own.number), msgspec.structs.replace(own, phase="member", voter=True))
 
     def _go_back(self, draft: Draft, present: View) -> None:
@@ -238,7 +238,7 @@ class Recovery:
         The other members of the `present` are written as removed ones. Nobody would tell those whom the backup does not
         know of the new epoch, and a majority of them would go on beside it."""
         node = self._node
-        self._survive(draft)
+        self._survive(draft, is_backup=True)
         for id, other in present.all(MEMBERS):
             if other.number != node.member:
                 draft.put(MEMBERS, id, msgspec.structs.replace(other, phase="removed", voter=False))

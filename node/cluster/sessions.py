@@ -93,10 +93,10 @@ class Sessions:
 
     def _clear(self, own: Identity) -> None:
         """Forgets the store that is not the current one, unless a recovery was cut short: that of the epoch before is
-        kept, if need be where it is."""
+        kept, if need be where it is. So is one that is older than the host."""
         with suppress(FileNotFoundError, Damaged):
             other = recovery.read(self._other).identity
-            if other.cluster == own.cluster and other.epoch < own.epoch:
+            if (other.cluster == own.cluster and other.epoch < own.epoch) or (self._other / OLD).exists():
                 with left_work(path=str(self._other)):
                     self.keep(f"{KEPT}{own.epoch}")
                 return

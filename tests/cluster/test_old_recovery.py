@@ -100,3 +100,26 @@ def test_a_volume_that_belongs_to_a_user_keeps_its_owners(three: Cluster, image:
     recover(member)
     member.command("adopt", "--yes")
     assert owners_after_a_start() == (root + 999, root)
+
+
+@pytest.mark.parametrize("three", ["p"], indirect=True)
+def test_files_get_no_rights_by_an_old_default_profile(three: Cluster, image: bytes) -> None:
+    (member := follower(three)).post("/1.0/images", image)
+    member.patch("/1.0/profiles/default", {"config": {"security.privileged": "true"}})
+    with forgotten(three, member):
+        member.patch("/1.0/profiles/default", {"config": {"security.privileged": "false"}})
+        create(member)
+    recover(member)
+    member.command("adopt", "--yes")
+    assert Path(f"/proc/{start(member)}/uid_map").read_text().split()[1] != "0"
+
+
+@pytest.mark.parametrize("three", ["b"], indirect=True)
+def test_a_backup_of_the_store_keeps_its_containers_there(three: Cluster, tmp_path: Path) -> None:
+    make(member := follower(three), "c")
+    member.command("cluster", "backup", str(tmp_path / "backup"))
+    with forgotten(three, member):
+        make(member, "later")
+    member.start().wait_ready_without_quorum()
+    member.command("cluster", "restore", "--yes", str(tmp_path / "backup"))
+    assert member.wait_ready(30).get("/1.0/containers") == [URL]

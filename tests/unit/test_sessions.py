@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from lxdnode.node.cluster.sessions import KEPT, Sessions
+from lxdnode.node.cluster.sessions import KEPT, OLD, Sessions
 from lxdnode.node.wire import keypair
 from lxdnode.raft import recovery
 from lxdnode.raft.transaction import Put
@@ -52,3 +52,18 @@ async def test_a_store_before_that_cannot_be_put_aside_does_not_end_the_next_dae
         log = await Sessions(tmp_path, nursery, _dial).open(own, first=False)
         nursery.cancel_scope.cancel()
     assert (log.identity.epoch, recovery.read(tmp_path / "raft.new").identity.epoch) == (2, 1)
+
+
+async def test_a_store_that_is_older_than_the_host_outlives_a_crash_in_a_leave(tmp_path: Path) -> None:
+    """Nothing else says what the containers were."""
+    own = keypair.make()
+    async with trio.open_nursery() as nursery:
+        sessions = Sessions(tmp_path, nursery, _dial)
+        await sessions.open(own, first=True)
+        sessions.mark_old()
+        await sessions.adopt(await sessions.fresh(own, {}))
+        nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        await Sessions(tmp_path, nursery, _dial).open(own, first=False)
+        nursery.cancel_scope.cancel()
+    assert (tmp_path / f"{KEPT}1" / OLD).exists()
