@@ -17,8 +17,9 @@ from pyroute2 import IPRoute, NetlinkError
 from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError, explain
 from lxdnode.drivers.network import openvswitch, ports
+from lxdnode.drivers.runtime import netlink
 from lxdnode.drivers.runtime.configure import Nic, Own
-from lxdnode.drivers.runtime.netlink import Interface, Kernel, network_namespace
+from lxdnode.drivers.runtime.netlink import WHOLE, Interface, Kernel, network_namespace
 
 _POLICER = "49152"
 """Its place among the filters of an interface: behind that of `ports.guard`, and where the kernel put it for former
@@ -193,6 +194,7 @@ def detach(nic: Nic, namespace: str) -> None:
                     inside.link("del", index=index)
                 return
             for index in _find_own(inside, nic, inside.get_netnsid(fd=home.fileno())["nsid"]):
+                _remove_names(nic, index)  # With one that the host has too it would not go there.
                 inside.link("set", index=index, state="down")
                 inside.link("set", index=index, ifname=nic.link, net_ns_fd=home.fileno())
     except (NetlinkError, FileNotFoundError) as error:
@@ -206,16 +208,26 @@ def restore(nic: Nic) -> None:
     is not there. DriverError."""
     if nic.type == "phys" and nic.identity:
         _remove_false(nic)
-    if nic.before is None:
+    if nic.before is None and nic.names is None:
         _forget_port(nic)
         return
     try:
         with _kernel() as kernel:
-            for link in kernel.get_links():
+            for link in kernel.get_links(ext_mask=WHOLE):
                 if _identity(link) == nic.identity and _is_known(link, nic.link):
-                    _reset(kernel, link, nic.link, nic.before)
+                    _remove_names(nic, link["index"])
+                    if nic.before:
+                        _reset(kernel, link, nic.link, nic.before)
     except NetlinkError as error:
         raise DriverError(f"Interface {nic.link} is not as it was before {nic.name}: {error.args[-1]}") from None
+
+
+def _remove_names(nic: Nic, index: int) -> None:
+    """Those that root inside has added: they take names from the host, and many hide all later interfaces from its
+    programs. The kernel leaves them to an interface wherever it goes."""
+    if nic.names is not None:
+        with suppress(OSError):  # Root inside was first.
+            netlink.remove_names(index, nic.names)
 
 
 def _remove_false(nic: Nic) -> None:
@@ -224,7 +236,7 @@ def _remove_false(nic: Nic) -> None:
     leaves the network in which it was made."""
     try:
         with _kernel() as kernel:
-            for link in (link for link in kernel.get_links() if link.get_attr("IFLA_IFNAME") == nic.link):
+            for link in (link for link in kernel.get_links(ext_mask=WHOLE) if link.get_attr("IFLA_IFNAME") == nic.link):
                 if (kind := _kind(link)) not in (None, "bridge", "bond") and not nic.identity.startswith(f"{kind} "):
                     kernel.link("del", index=link["index"])
     except NetlinkError as error:
@@ -260,6 +272,11 @@ def describe(interface: str) -> tuple[str, Own]:
         return _identity(link), Own(hwaddr, mtu, link["state"] == "up")
 
 
+def further_names(interface: str) -> tuple[bytes, ...]:
+    """What else an interface of the host is called."""
+    return tuple(netlink.further_names(socket.if_nametoindex(interface)))
+
+
 def _kind(link: Any) -> Any:
     """Such as `veth`; None for hardware."""
     return link.get_attr("IFLA_LINKINFO") and link.get_attr("IFLA_LINKINFO").get_attr("IFLA_INFO_KIND")
@@ -275,7 +292,9 @@ def _find_own(inside: Any, nic: Nic, host: int) -> list[int]:
     """The interface of the host in a container's network, if it is still there; `host` is the number that the host's
     network has for the container's. DriverError when another one is like it: the host would take in what root inside
     has made, and trust it by its name."""
-    found = [link for link in inside.get_links() if _identity(link) == nic.identity and _is_joined(link, host)]
+    found = [
+        link for link in inside.get_links(ext_mask=WHOLE) if _identity(link) == nic.identity and _is_joined(link, host)
+    ]
     if len(found) > 1:
         raise DriverError(f"Interface {nic.link} stays in the container: another one there cannot be told from it")
     return [link["index"] for link in found]

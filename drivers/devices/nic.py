@@ -69,6 +69,7 @@ def _start(plug: Plug) -> list[Part]:
         type=_LXC_TYPES[kind],
         identity=identity,
         before=before if kind == "physical" else None,  # A function is given back by its note.
+        names=links.further_names(parent) if identity else None,
     )
     if kind == "bridged" and openvswitch.is_switch(parent):
         return [_on_switch(plug.name, nic, part)]

@@ -71,7 +71,8 @@ class Nic(msgspec.Struct, frozen=True, tag_field="part"):
     """An interface `name` of the container. veth: a pair, whose end `host_name` outside is joined to the bridge `link`
     unless that is "". macvlan: on top of the host's `link`. phys: the host's `link` itself, by its `identity`
     (links.py), and as it was `before`. `on_switch`: `link` is a bridge of Open vSwitch, of which LXC is not told.
-    `vlan`: the one of the bridge in which it is, 0 for none. `filtered`: it may send under its own address alone."""
+    `vlan`: the one of the bridge in which it is, 0 for none. `filtered`: it may send under its own address alone.
+    `names`: the further ones that the host's `link` had, None where a former release has not noted them."""
 
     name: str
     host_name: str
@@ -84,6 +85,7 @@ class Nic(msgspec.Struct, frozen=True, tag_field="part"):
     on_switch: bool = False
     vlan: int = 0
     filtered: bool = False
+    names: tuple[bytes, ...] | None = None
 
 
 class Mount(msgspec.Struct, frozen=True, tag_field="part"):

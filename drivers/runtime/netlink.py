@@ -1,4 +1,5 @@
-"""Reads the interfaces of a network namespace by one netlink dump each of links and addresses, and sets a filter.
+"""Reads the interfaces of a network namespace by one netlink dump each of links and addresses, sets a filter, and
+removes further names.
 
 Owns the binary format; refuses everything else (pyroute2's IPRoute took 16 ms for what takes 0.2 here, and keeps
 the namespace). Entering a namespace concerns the calling thread alone: call it from a worker thread."""
@@ -16,12 +17,14 @@ from typing import Any
 
 _RTM_NEWLINK, _RTM_GETLINK, _RTM_NEWADDR, _RTM_GETADDR = 16, 18, 20, 22
 _DUMP, _DONE, _ERROR = 0x301, 3, 2
-_RTM_NEWQDISC, _RTM_NEWTFILTER = 36, 44
+_RTM_NEWQDISC, _RTM_NEWTFILTER, _RTM_DELLINKPROP = 36, 44, 109
+_ASK, _ORDER = 0x1, 0x5
 _REPLACE = 0x505
 """A request that is answered, and makes something or replaces it."""
 _INGRESS, _INGRESS_PARENT, _ETH_P_ALL = 0xFFFF0000, 0xFFFFFFF1, 3
 _TCA_KIND, _TCA_OPTIONS, _TCA_BPF_OPS_LEN, _TCA_BPF_OPS, _TCA_BPF_FLAGS, _DIRECT_ACTION = 1, 2, 4, 5, 8, 1
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_MASTER, _IFLA_STATS64 = 1, 3, 4, 5, 10, 23
+_IFLA_EXT_MASK, _IFLA_PROP_LIST, _IFLA_ALT_IFNAME, _HAS_PARTS = 29, 52, 53, 0x8000
 _IFA_ADDRESS, _IFA_LOCAL = 1, 2
 _IFF_UP, _IFF_BROADCAST, _IFF_LOOPBACK, _IFF_POINTOPOINT = 0x1, 0x2, 0x8, 0x10
 _NESTED = 0x3FFF
@@ -30,6 +33,11 @@ _SCOPES = {0: "global", 200: "global", 253: "link", 254: "local"}
 _MOST = 4096
 """Interfaces, and addresses, that are read of a container: its root can have millions, and whoever lists containers
 would wait for each."""
+WHOLE = 1 << 31
+"""An `ext_mask` that asks for nothing more. Without any the kernel ends a list before the first interface that takes
+more than a page or a few, as one does to which root in a container has given further names."""
+_LONGEST = 1 << 17
+"""Bytes of one answer: the further names of an interface take up to half of that."""
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -100,14 +108,33 @@ def filter_incoming(index: int, steps: Sequence[bytes]) -> None:
     queue = struct.pack("=4xiIII", index, _INGRESS, _INGRESS_PARENT, 0)
     first = struct.pack("=4xiIII", index, 1, _INGRESS, 1 << 16 | socket.htons(_ETH_P_ALL))
     with Kernel() as kernel:
-        _replace(kernel, _RTM_NEWQDISC, queue + _attribute(_TCA_KIND, b"ingress\0"))
-        _replace(kernel, _RTM_NEWTFILTER, first + _attribute(_TCA_KIND, b"bpf\0") + options)
+        _ask(kernel, _RTM_NEWQDISC, _REPLACE, queue + _attribute(_TCA_KIND, b"ingress\0"))
+        _ask(kernel, _RTM_NEWTFILTER, _REPLACE, first + _attribute(_TCA_KIND, b"bpf\0") + options)
 
 
-def _replace(kernel: Kernel, kind: int, body: bytes) -> None:
-    kernel.send(struct.pack("=IHHII", 16 + len(body), kind, _REPLACE, 1, 0) + body)
-    if number := -struct.unpack_from("=i", kernel.recvfrom(1 << 16)[0], 16)[0]:
-        raise OSError(number, os.strerror(number))
+def further_names(index: int) -> list[bytes]:
+    """What else an interface in the network namespace of the calling thread is called (`altname`). OSError."""
+    with Kernel() as kernel:
+        link = dict(_attributes(_ask(kernel, _RTM_GETLINK, _ASK, struct.pack("=4xi8x", index)), 16))
+    return [name.rstrip(b"\0") for _kind, name in _attributes(link.get(_IFLA_PROP_LIST, b""), 0)]
+
+
+def remove_names(index: int, kept: Sequence[bytes]) -> None:
+    """Takes its further names away, but for some. OSError."""
+    with Kernel() as kernel:
+        for name in set(further_names(index)) - set(kept):
+            names = _attribute(_IFLA_PROP_LIST | _HAS_PARTS, _attribute(_IFLA_ALT_IFNAME, name + b"\0"))
+            _ask(kernel, _RTM_DELLINKPROP, _ORDER, struct.pack("=4xi8x", index) + names)
+
+
+def _ask(kernel: Kernel, kind: int, flags: int, body: bytes) -> bytes:
+    """The body of the one answer. OSError."""
+    kernel.send(struct.pack("=IHHII", 16 + len(body), kind, flags, 1, 0) + body)
+    data, _ = kernel.recvfrom(_LONGEST)
+    found, number = struct.unpack_from("=4xH10xi", data)
+    if found == _ERROR and number:
+        raise OSError(-number, os.strerror(-number))
+    return data[16:]
 
 
 def _attribute(kind: int, value: bytes) -> bytes:
@@ -142,7 +169,8 @@ def _enter(namespace: int) -> None:
 def _read(links: Kernel, addresses: Kernel, most: int | None = None) -> list[Interface]:
     """By a socket for each question: one that was not heard to its end answers no other."""
     found: dict[int, Interface] = {}
-    for body in islice(_dump(links, _RTM_GETLINK, struct.pack("=BxHiII", 0, 0, 0, 0, 0), _RTM_NEWLINK), most):
+    every = bytes(16) + _attribute(_IFLA_EXT_MASK, struct.pack("=I", WHOLE))
+    for body in islice(_dump(links, _RTM_GETLINK, every, _RTM_NEWLINK), most):
         _, _, index, flags, _ = struct.unpack_from("=BxHiII", body)
         found[index] = _interface(flags, dict(_attributes(body, 16)))
     for body in islice(_dump(addresses, _RTM_GETADDR, struct.pack("=BBBBi", 0, 0, 0, 0, 0), _RTM_NEWADDR), most):
@@ -160,7 +188,7 @@ def _dump(query: Kernel, kind: int, header: bytes, answer: int) -> Iterator[byte
     """The bodies of all messages that answer a dump request."""
     query.send(struct.pack("=IHHII", 16 + len(header), kind, _DUMP, 1, 0) + header)
     while True:
-        data, _ = query.recvfrom(1 << 16)
+        data, _ = query.recvfrom(_LONGEST)
         while data:
             length, found, _, _, _ = struct.unpack_from("=IHHII", data)
             if found == _DONE:

@@ -1,0 +1,39 @@
+"""Root inside a container gives further names to an interface of the host that it has. The kernel lets them stay."""
+
+import subprocess
+from collections.abc import Iterator
+
+import pytest
+
+from tests.cluster.conftest import host_of
+from tests.escape.conftest import Guest
+from tests.harness.namespaces import run
+
+_NAMES = [b"taken0", b"\xff", *(b"%0120d" % number for number in range(450))]
+"""With so many the kernel ends a list of interfaces before this one, and tells nobody who does not ask."""
+
+
+@pytest.fixture
+def lent(guest: Guest) -> Iterator[None]:
+    """The container runs with `own0`, which the host also calls `second0`, and has added its names."""
+    ip = [*host_of(guest.server).enter, "ip", "link"]
+    run(*ip, "add", "own0", "type", "veth", "peer", "name", "own1")
+    run(*ip, "property", "add", "dev", "own0", "altname", "second0")
+    run(*ip, "add", "later0", "type", "bridge")
+    guest.plug(own={"type": "nic", "nictype": "physical", "parent": "own0", "name": "phys0"})
+    guest.power("start")
+    init = guest.server.get(f"{guest.url}/state")["pid"]
+    orders = b"".join(b"link property add dev phys0 altname %s\n" % name for name in _NAMES)
+    subprocess.run(["nsenter", "-t", str(init), "--user", "--net", "--", "ip", "-batch", "-"], input=orders, check=True)
+    yield
+    for name in ("own1", "later0"):
+        run(*ip, "del", name, check=False)
+
+
+@pytest.mark.usefixtures("lent")
+@pytest.mark.parametrize("way", ["stop", "removal"])
+def test_an_interface_comes_back_with_its_own_names_alone(guest: Guest, way: str) -> None:
+    guest.power("stop") if way == "stop" else guest.plug(own={"type": "none"})
+    assert {"/1.0/networks/own0", "/1.0/networks/later0"} <= set(guest.server.get("/1.0/networks"))
+    words = run(*host_of(guest.server).enter, "ip", "link", "show", "own0").split()
+    assert words[words.index("altname") :] == ["altname", "second0"]
