@@ -69,7 +69,10 @@ def _bring_up(nic: Nic, pid: int) -> None:
             _connect(kernel, nic)
         complete(nic, pid)
     with _inside(f"/proc/{pid}/ns/net") as inside:
-        inside.link("set", index=socket.if_nametoindex(nic.name), state="up")
+        # Not by `if_nametoindex`: for a name that has just gone it has the kernel load the module of that name.
+        if not (found := inside.link_lookup(ifname=nic.name)):
+            raise DriverError("it was renamed or removed in the container")
+        inside.link("set", index=found[0], state="up")
 
 
 def _make_pair(kernel: Any, nic: Nic, pid: int) -> None:
