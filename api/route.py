@@ -22,7 +22,7 @@ class Route:
 
     guest: untrusted clients may call it, and `call.caller.trusted` tells. invited: whether an untrusted client may call
     it all the same, since it has a secret for what it asks. hot: the handler is a plain function over the snapshot,
-    answered without a task and without Quart; the path has no variable parts then. websocket: the handler gets
+    answered by the connection, without a task; the path has no variable parts then. websocket: the handler gets
     `call.socket`. long: it may wait for as long as the client likes (it takes no slot, and ends when the client goes).
     target: `?target=MEMBER` says where it is done. once: it writes under `call.transaction`, so that a client may
     repeat it. extension: what brings it. `body` and `answer` are the types of the JSON body and of `metadata`, for the

@@ -18,7 +18,7 @@ _CHAINS = """\
     iifname "{interface}" ether daddr & ff:ff:ff:ff:ff:f0 == 01:80:c2:00:00:00 drop
   }}
 """
-"""The second rule is for what has skipped the guard of the port, and that `ports.join` has the bridge show it."""
+"""The second rule is `ports.guard` again, for frames that skip tc. `ports.join` has the bridge pass them here."""
 
 
 def apply(plug: Plug, interface: str, hwaddr: str) -> None:

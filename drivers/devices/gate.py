@@ -52,7 +52,7 @@ async def _admit_all(pairs: Iterable[Nic], made: FileIO, guarded: FileIO) -> Non
 
 def _admit(nic: Nic, guarded: FileIO) -> None:
     if nic.filtered:
-        links.rejoin(nic)  # liblxc has put it into the bridge as any other.
+        links.rejoin(nic)  # Guards it too. liblxc has made it a port like any other.
     else:
         links.guard(nic)
     if nic.on_switch:

@@ -132,7 +132,8 @@ def find_alone(nics: Iterable[Nic], interfaces: Mapping[str, Interface]) -> list
 
 
 def rejoin(nic: Nic) -> None:
-    """Puts the host's end of a veth pair into its bridge, guarded, when that was made anew. DriverError."""
+    """Guards the host's end of a veth pair and puts it into its bridge again: one that was made anew, or one in which
+    liblxc has put it without `filtered`. DriverError."""
     try:
         guard(nic)  # Its former bridge may have been one of Open vSwitch.
         with _kernel() as kernel:
@@ -386,6 +387,6 @@ def _kernel() -> Iterator[Any]:
 
 @contextmanager
 def _inside(namespace: str) -> Iterator[Any]:
-    """The same in the network of a container. pyroute2 does not ask who has answered."""
+    """As `_kernel`, in the network of a container. By a socket of ours: pyroute2 does not ask who has answered."""
     with network_namespace(namespace), Kernel() as own, IPRoute(use_socket=own) as kernel:
         yield kernel

@@ -36,7 +36,7 @@ _ENDS_WELL = r"""test "$(
 _HAS_FILES = 'tar "$0" -tf /image | grep -qE "^[./]*rootfs/."'
 """It ends at the first such name. With `--occurrence` tar would read all of the image."""
 _HAS_ROOT = f'{_HAS_FILES} || {{ tar "$0" -tf /image | grep -qE "^[./]*rootfs/?$" && {_ENDS_WELL}; }}'
-"""A first half may have an empty root, too."""
+"""An empty root counts only when nothing follows the tarball: a first half may have one too."""
 
 
 @dataclass(frozen=True)

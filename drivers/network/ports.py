@@ -32,7 +32,7 @@ _LINK_LOCAL = (
 """Classic BPF, which a daemon in a user namespace may load too. Not every kernel has `action drop`."""
 
 _ALL_BUT_PAUSE = 0xFFFD
-"""A bit for each of those sixteen addresses. A bridge drops the second in any case, and takes no bit for it."""
+"""A bit for each of 01:80:c2:00:00:00 to 0f, but 01 (pause frames): a bridge drops those, and refuses the bit."""
 
 
 def join(kernel: Any, bridge: str, port: str, vlan: int = 0, *, filtered: bool = False) -> None:

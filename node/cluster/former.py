@@ -49,8 +49,8 @@ class Former:
 
 @dataclass(frozen=True)
 class Store:
-    """A store of before; `member`: the number of this server in it. One that `is_old` says nothing of containers with
-    rights on the host, or ephemeral ones: their files may be another one's by now."""
+    """A store of before; `member`: the number of this server in it. One that `is_old` was older than its host. It
+    says nothing of ephemeral containers, or those with rights on the host: their files may be another one's by now."""
 
     name: str
     view: View
@@ -122,7 +122,7 @@ def recall(pool: str, volume: Volume, path: Path, known: Sequence[Store], host: 
         custom = Custom(name=name, member=0, config=config, prefix=volume.name.removesuffix(name))
         return Former(custom, "without configuration")
     guessed = _guess(volume.name, path, host)
-    if any(store.is_old for store in known):  # So may the profile be, and give rights that it had lost.
+    if any(store.is_old for store in known):  # The profile default may be old too, with rights that it has lost.
         return Former(msgspec.structs.replace(guessed, profiles=[]), _GUESSED.format("without profiles"))
     return Former(guessed, _GUESSED.format("with the profile default"))
 

@@ -78,8 +78,8 @@ class Recovery:
         raise NotFound
 
     def losses(self, backup: bytes | None = None) -> list[str]:
-        """What `recover`, or `restore` with a backup, gives up of the other members, in words: containers, custom
-        volumes, and images that only they have. Blocks. Invalid."""
+        """What `recover`, or `restore` with a backup, gives up, in words: containers, custom volumes, and images that
+        only the others have. With documents older than the host, its own too but for images. Blocks. Invalid."""
         before = Draft(self._node.log.state if backup is None else _read(backup).state)
         self._survive(before, is_backup=backup is not None)
         left = set(_inventory(before))

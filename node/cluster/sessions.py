@@ -92,8 +92,8 @@ class Sessions:
         return log
 
     def _clear(self, own: Identity) -> None:
-        """Forgets the store that is not the current one, unless a recovery was cut short: that of the epoch before is
-        kept, if need be where it is. So is one that is older than the host."""
+        """Forgets the store that is not the current one, unless a recovery or leave was cut short. That of the epoch
+        before is kept, and so is one that is marked as `OLD`: if need be where it is."""
         with suppress(FileNotFoundError, Damaged):
             other = recovery.read(self._other).identity
             if (other.cluster == own.cluster and other.epoch < own.epoch) or (self._other / OLD).exists():

@@ -1,6 +1,6 @@
-"""Work that a backup of the store, or one older than its host, shows as begun. It has ended since, nobody knows how.
+"""Work that a backup, or a store older than its host, shows as begun. It has ended since, and nobody here knows how.
 
-Owns which documents of a backup are not restored; refuses to touch data. A daemon would take such work for that of one
+Owns which of their documents are not kept; refuses to touch data. A daemon would take such work for that of one
 that died, and delete what has the name by now. Without a document these data are unknown ones (`unknown.py`)."""
 
 from lxdnode.node.containers import rules as container_rules
@@ -14,7 +14,7 @@ from lxdnode.node.store.documents import Draft
 
 
 def drop(draft: Draft, member: int) -> None:
-    """Forgets what the only member of a backup was making or deleting, and ends its moves."""
+    """Forgets what the only member of such documents was making or deleting, and ends its moves."""
     _drop_containers(draft, member)
     for id, _pool in list(draft.all(POOLS)):
         _drop_volumes(draft, id)

@@ -66,7 +66,7 @@ class Boot:
 
     async def end_all(self) -> None:
         """Stops all containers of this member, by priority; those that were not frozen start again with the daemon. One
-        that lost its documents runs on, as nobody knows what it is."""
+        that lost its documents runs on, as nobody knows what it is, unless all documents are older than the host."""
         if self._node.bookmark.is_ahead:
             await self._end_by_name()
             return

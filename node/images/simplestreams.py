@@ -109,7 +109,7 @@ class Listing:
 def listing(server: str, products: Iterable[Products]) -> Listing:
     """What lists of products offer; the first image that bears a name has it, the newest of a release."""
     listed = [one for each in products for one in _listed(server, each)]
-    # Cut short: no other thread runs while names are compared, once and again for each version.
+    # Names are cut short: they are compared for each version, and no other thread runs meanwhile.
     listed.sort(key=lambda one: (one.product.os[:100], one.product.release[:100], -one.created_at))
     aliases: dict[str, str] = {}
     newest = {id(one.product): one for one in reversed(listed)}  # The others of a product have the same names.

@@ -19,6 +19,7 @@ from lxdnode.raft.journal import Bookmark
 logger = structlog.get_logger(__name__)
 _NAME = "bookmark"
 _LOOK = 0.2
+"""Seconds between two looks at whether the documents have reached the bookmark."""
 _TOO_OLD = (
     "The store of this member lacks the last changes that it has carried out. Its containers stay "
     "as they are until a majority of the cluster is there: start the other members, and make room if its disk is full"
@@ -35,8 +36,8 @@ def read_bookmark(directory: Path) -> Bookmark | None:
 
 
 class Bookmarker:
-    """Moves the bookmark to what the store has applied, with one sync. That is left out when it is there already, and
-    for the only voter. A failure is logged and no more: containers must be stopped and deleted on a full disk too."""
+    """Moves the bookmark to what the store has applied, with one sync. It stays when it is there already or ahead, for
+    the only voter, and while the log's disk is full. A failure is only logged: containers must still be stopped."""
 
     def __init__(self, directory: Path, store: Store) -> None:
         self._path = directory / _NAME
@@ -67,12 +68,12 @@ class Bookmarker:
         self._found = None
 
     def move_now(self) -> None:
-        """Blocks, as the notes do."""
+        """Moves it in the calling thread, for the notes, which block anyway."""
         if bookmark := self._due():
             self._write(bookmark)
 
     async def move(self) -> None:
-        """In a thread."""
+        """Moves it in a worker thread."""
         if bookmark := self._due():
             await trio.to_thread.run_sync(self._write, bookmark)
 

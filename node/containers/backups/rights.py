@@ -61,7 +61,7 @@ def granted(config: Mapping[str, str], devices: Devices, bridges: Bridges) -> li
 
 
 def granted_to(view: View, found: Expanded) -> list[str]:
-    """The same of a container, with its profiles."""
+    """What `granted` says of a container with its profiles."""
     return granted(found.config, found.devices, _bridges(view))
 
 

@@ -73,8 +73,8 @@ class Takeover:
             await self._reports.tell(id, self._containers.state(id))
 
     async def clear_stopped(self, view: View, begun: set[str]) -> None:
-        """Clears and reports those that run by their documents, and were not taken up. Clears those as well whose start
-        was `begun`, by name: it fails without a daemon."""
+        """Clears and reports those that run by their documents, and were not taken up. Also clears those named in
+        `begun`: the daemon before ended during their start, which fails without it."""
         gone = self._missed(view)
         failed = {id: name for name in begun if (id := view.find(KIND, name))}
         async with trio.open_nursery() as nursery:  # Before any of them is started again.
