@@ -153,10 +153,11 @@ def remove(directory: str | None, name: str, force: bool) -> None:
 def leave(directory: str | None) -> None:
     """Make this server, which its cluster goes on without, one of its own. Its containers and volumes stay.
 
-    The containers that start with the host start. When one was made anew in the cluster meanwhile, there are two."""
+    The containers that start with the host start. When one was made anew in the cluster meanwhile, there are two. A
+    server whose store lacks its last changes keeps only their data, until they are adopted."""
     with progress("leaving"):
         Client(state_directory(directory)).ask("PUT", "/1.0/cluster", {"enabled": False})
-    click.echo("This server is one of its own now, with all that it has")
+    click.echo("This server is one of its own now, with all its data. What its lists lack, lxd-node adopt finds")
 
 
 def _is_in_cluster(directory: str | None, certificate: str) -> bool:
