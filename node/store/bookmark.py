@@ -43,6 +43,7 @@ class Bookmarker:
         self._path = directory / _NAME
         self._store = store
         self._found = read_bookmark(directory)
+        self._wanted: Bookmark | None = None
         self._written: Bookmark | None = None
         self._writing = threading.Lock()
 
@@ -79,22 +80,27 @@ class Bookmarker:
 
     def _due(self) -> Bookmark | None:
         bookmark = self._store.log.bookmark()
-        return None if bookmark is None or self.is_ahead or self._has(bookmark) else bookmark
+        if bookmark is None or self.is_ahead or self._has(bookmark):
+            return None
+        self._wanted = bookmark
+        return bookmark
 
     def _has(self, bookmark: Bookmark) -> bool:
         written = self._written
         return written is not None and written.identity == bookmark.identity and written.index >= bookmark.index
 
     def _write(self, bookmark: Bookmark) -> None:
+        """Writes the newest one that is wanted, so that all who wait share a sync: the loop may be the last of them."""
         with self._writing:
             if self._has(bookmark):
                 return
+            newest = self._wanted or bookmark
             try:
-                self._overwrite(frame(msgspec.msgpack.encode(bookmark)))
+                self._overwrite(frame(msgspec.msgpack.encode(newest)))
             except OSError as error:
                 logger.warning("the bookmark of the store stays behind", error=error.strerror)
             else:
-                self._written = bookmark
+                self._written = newest
 
     def _overwrite(self, data: bytes) -> None:
         """One sector in place: a disk writes it whole, and most file systems need no room for that."""

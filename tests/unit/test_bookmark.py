@@ -1,10 +1,14 @@
 """The bookmark of the store: what a start makes of it, and that it never goes back."""
 
+import os
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import trio
+import trio.testing
 
 from lxdnode.node.store.bookmark import Bookmarker, read_bookmark
 from lxdnode.raft.journal import Bookmark, Head, Identity, Journal
@@ -71,3 +75,24 @@ def test_that_of_another_log_is_replaced(tmp_path: Path) -> None:
 def test_a_file_that_a_power_cut_has_left_empty_is_none(tmp_path: Path) -> None:
     (tmp_path / "bookmark").touch()
     assert read_bookmark(tmp_path) is None
+
+
+async def test_who_wait_for_a_slow_disk_share_one_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A note waits for them on the loop."""
+    syncs, state = list[int](), SimpleNamespace(index=0)
+
+    def sync(file: int) -> None:
+        syncs.append(file)
+        time.sleep(0.3)
+
+    monkeypatch.setattr(os, "fdatasync", sync)
+    store: Any = SimpleNamespace(log=SimpleNamespace(bookmark=lambda: Bookmark(OWN, state.index, 3)))
+    moved = Bookmarker(tmp_path, store)
+    async with trio.open_nursery() as nursery:
+        for index in range(1, 11):
+            state.index = index
+            nursery.start_soon(moved.move)
+            await trio.testing.wait_all_tasks_blocked()
+        state.index = 11
+        moved.move_now()
+    assert len(syncs) <= 3 and read_bookmark(tmp_path) == Bookmark(OWN, 11, 3)
