@@ -96,9 +96,8 @@ class Store:
 def stores(directory: Path) -> Iterator[Store]:
     """Those that are kept in a state directory, the newest first. Blocks: each is read and verified."""
     kept = [path for path in directory.glob(f"{KEPT}*") if path.name.removeprefix(KEPT).isdigit()]
-    is_old = False
+    is_old = any((path / OLD).exists() for path in kept)  # The epochs of two clusters do not say which came first.
     for path in sorted(kept, key=lambda path: int(path.name.removeprefix(KEPT)), reverse=True):
-        is_old = is_old or (path / OLD).exists()  # Those before it are older still.
         try:
             contents = recovery.read(path)
         except (OSError, Damaged) as error:
@@ -161,8 +160,10 @@ def _map_on_disk(root: Path, host: Range | None, recorded: str = "") -> str:
     """Where files are shifted, their directory has one of the ids that this host gives to containers. That of a volume
     is often a user's: the `recorded` map stays if it has such a user."""
     owner, known = root.stat().st_uid, idmap.decode(recorded)
-    if idmap.holds(known, owner) and idmap.to_container(known, owner, owner)[0] < SMALLEST_RANGE:
-        return recorded
+    if idmap.holds(known, owner):
+        user = idmap.to_container(known, owner, owner)[0]
+        if user == 0 or user % SMALLEST_RANGE:  # At the other multiples the ids of isolated containers begin.
+            return recorded
     if host is None or owner < host.base:
         return idmap.encode(())
     return idmap.encode(host.whole() if owner < host.base + SMALLEST_RANGE else host.part(owner, SMALLEST_RANGE))

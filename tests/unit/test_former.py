@@ -31,3 +31,12 @@ def test_the_owners_of_a_custom_volume_are_told_by_its_own(tmp_path: Path, owner
     was = former.recall("p", Volume(Kind.CUSTOM, "data"), tmp_path, [], HOST).was
     assert isinstance(was, Custom)
     assert was.config == (dict.fromkeys(MAPS, idmap.encode(shifted)) if shifted else {})
+
+
+@pytest.mark.parametrize(("user", "stays"), [(0, True), (999, True), (100000, True), (SMALLEST_RANGE, False)])
+def test_a_recorded_map_stays_unless_the_root_of_an_isolated_container_is_the_owner(
+    tmp_path: Path, user: int, stays: bool
+) -> None:
+    os.chown(tmp_path, HOST.base + user, HOST.base + user)
+    recorded = idmap.encode(HOST.whole())
+    assert (former._map_on_disk(tmp_path, HOST, recorded) == recorded) is stays
