@@ -240,7 +240,7 @@ def _remove_false(nic: Nic) -> None:
     leaves the network in which it was made."""
     try:
         with _kernel() as kernel:
-            for link in (link for link in kernel.get_links(ext_mask=WHOLE) if link.get_attr("IFLA_IFNAME") == nic.link):
+            for link in (link for link in kernel.get_links(ext_mask=WHOLE) if _is_called(link, nic.link)):
                 if (kind := _kind(link)) not in (None, "bridge", "bond") and not nic.identity.startswith(f"{kind} "):
                     kernel.link("del", index=link["index"])
     except NetlinkError as error:
@@ -255,7 +255,13 @@ def _forget_port(nic: Nic) -> None:
 
 def _is_known(link: Any, name: str) -> bool:
     """Whether an interface with the right identity is the one and no other: only hardware has an address for good."""
-    return link.get_attr("IFLA_IFNAME") == name or link.get_attr("IFLA_PERM_ADDRESS") is not None
+    return _is_called(link, name) or link.get_attr("IFLA_PERM_ADDRESS") is not None
+
+
+def _is_called(link: Any, name: str) -> bool:
+    """Also by a further name: if root inside has given it that one, it comes back and cannot be renamed."""
+    further = link.get_attr("IFLA_PROP_LIST")
+    return name in (link.get_attr("IFLA_IFNAME"), *(further.get_attrs("IFLA_ALT_IFNAME") if further else ()))
 
 
 def _reset(kernel: Any, link: Any, name: str, before: Own) -> None:

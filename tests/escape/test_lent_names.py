@@ -22,9 +22,8 @@ def lent(guest: Guest) -> Iterator[None]:
     run(*ip, "add", "later0", "type", "bridge")
     guest.plug(own={"type": "nic", "nictype": "physical", "parent": "own0", "name": "phys0"})
     guest.power("start")
-    init = guest.server.get(f"{guest.url}/state")["pid"]
     orders = b"".join(b"link property add dev phys0 altname %s\n" % name for name in _NAMES)
-    subprocess.run(["nsenter", "-t", str(init), "--user", "--net", "--", "ip", "-batch", "-"], input=orders, check=True)
+    subprocess.run([*_inside(guest), "ip", "-batch", "-"], input=orders, check=True)
     yield
     for name in ("own1", "later0"):
         run(*ip, "del", name, check=False)
@@ -37,3 +36,37 @@ def test_an_interface_comes_back_with_its_own_names_alone(guest: Guest, way: str
     assert {"/1.0/networks/own0", "/1.0/networks/later0"} <= set(guest.server.get("/1.0/networks"))
     words = run(*host_of(guest.server).enter, "ip", "link", "show", "own0").split()
     assert words[words.index("altname") :] == ["altname", "second0"]
+
+
+@pytest.mark.usefixtures("lent")
+def test_its_name_on_the_host_among_them_hides_it_from_nobody(guest: Guest) -> None:
+    """liblxc cannot give it that name then, and leaves it under one that it has drawn."""
+    run(*_inside(guest), "ip", "link", "property", "add", "dev", "phys0", "altname", "own0")
+    guest.power("stop")
+    words = run(*host_of(guest.server).enter, "ip", "link", "show", "own0").split()
+    assert (words[1], words[words.index("altname") :]) == ("own0@own1:", ["altname", "second0"])
+
+
+def test_nor_does_that_name_hide_a_false_interface(guest: Guest) -> None:
+    """It would answer to the name of the host's, for the next container too."""
+    ip = [*host_of(guest.server).enter, "ip", "link"]
+    run(*ip, "add", "below0", "type", "veth", "peer", "name", "below1")
+    run(*ip, "add", "link", "below0", "name", "own0", "type", "macvlan", "mode", "bridge")
+    guest.plug(own={"type": "nic", "nictype": "physical", "parent": "own0", "name": "phys0"})
+    guest.power("start")
+    inside = _inside(guest)
+    number = run(*inside, "ip", "-o", "link", "show", "phys0").partition(":")[0]
+    keep = [*inside, "unshare", "--net", "sh", "-c", "echo; exec cat"]
+    with subprocess.Popen(keep, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as keeper:
+        assert keeper.stdout is not None and keeper.stdout.readline()
+        run(*inside, "ip", "link", "del", "phys0")
+        run(*inside, *f"ip link add false0 index {number} type veth peer name ear netns {keeper.pid}".split())
+        run(*inside, "ip", "link", "property", "add", "dev", "false0", "altname", "own0")
+        guest.power("stop")
+        found = run(*ip)
+    run(*ip, "del", "below0")
+    assert "own0" not in found
+
+
+def _inside(guest: Guest) -> list[str]:
+    return ["nsenter", "-t", str(guest.server.get(f"{guest.url}/state")["pid"]), "--user", "--net", "--"]
