@@ -92,7 +92,7 @@ class Driver:
         self.missing: tuple[int, ...] = ()
         self._outbox: list[tuple[int, Message]] = []
         self.removals = Removals(self.journal, off)
-        self._members = self.journal.members
+        self._members, self._unopposed = self.journal.members, self.journal.unopposed
         self._started = self._now = self._due = self._synced_at = now
         self._syncing: Batch | None = FOUND
         self._retry_sync_at = float("inf")
@@ -364,6 +364,7 @@ class Driver:
         self.election.hand_over(self._now, self.connected)
         if self.core.alone:
             self.proposals.fail_all(Full())
+            self.journal.commit = max(self.journal.commit, self._unopposed)  # no entry of the new term will do it
         else:
             self.proposals.fail_unproposed(Full())
 

@@ -237,6 +237,13 @@ class Journal:
         if bookmark and bookmark.identity == self.identity and self.term_at(bookmark.index) == bookmark.term:
             self.commit = max(self.commit, bookmark.index)
 
+    @property
+    def unopposed(self) -> int:
+        """At a start: up to where no leader will cut this log. That is all of it for who has been the only voter since
+        the last commit that it knows."""
+        is_alone = self.members_at(self.commit).voters == self.members.voters == (self.identity.member,)
+        return self.last if is_alone else self.commit
+
     # What the disk is told, and what it has told.
 
     @property

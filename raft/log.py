@@ -335,7 +335,8 @@ class Log:
     def _is_ready(self) -> bool:
         core, journal = self._driver.core, self._driver.journal
         alone = journal.members.voters == (self.identity.member,)
-        return not alone or (core.established and core.applied == core.commit) or self._driver.halt.is_on
+        knows_all = core.established or self._driver.disk_full
+        return not alone or (knows_all and core.applied == core.commit) or self._driver.halt.is_on
 
     async def _read_first(self) -> None:
         """After a long pause of the process what lies in the sockets comes before any deadline."""

@@ -4,6 +4,7 @@ import os
 import random
 import shutil
 import signal
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -145,6 +146,37 @@ def test_a_container_that_ends_on_a_full_disk_does_not_end_the_daemon(small: Dae
     ballast.unlink()
     within(10, "its end is reported", lambda: small.get("/1.0/containers/c1")["status"] == "Stopped")
     small.delete("/1.0/containers/c1")
+
+
+_FULL = """
+import errno, os
+from lxdnode.node import cli
+from lxdnode.raft.segments import Segments
+def write(self, batch, write=Segments.write):
+    if os.path.exists(os.environ["LXD_DIR"] + "/ballast"):
+        raise OSError(errno.ENOSPC, "No space left on device")
+    write(self, batch)
+Segments.write = write
+cli.main()
+"""
+"""As on btrfs. On tmpfs the last page of the journal has room for some starts."""
+
+
+def test_a_server_starts_on_a_full_disk_with_all_that_it_has_acknowledged(small: Daemon, image: bytes) -> None:
+    small.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
+    small.put("/1.0/profiles/default", {"devices": {"root": {"type": "disk", "path": "/", "pool": "default"}}})
+    small.lxc("launch", small.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"], "c1")
+    small.post("/1.0/profiles", {"name": "last"})
+    small.kill()
+    ballast = fill(small)
+    small.program = [sys.executable, "-c", _FULL]
+    small.start().wait_ready_without_quorum()
+    assert "/1.0/profiles/last" in small.get("/1.0/profiles")
+    small.put("/1.0/containers/c1/state", {"action": "stop", "force": True})
+    with pytest.raises(ApiError, match="disk of this member is full"):
+        small.post("/1.0/profiles", {"name": "refused"})
+    ballast.unlink()
+    within(10, "its stop is reported", lambda: small.wait_ready().delete("/1.0/containers/c1"))
 
 
 def says_how_to_go_on(member: Daemon) -> None:
