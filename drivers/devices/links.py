@@ -15,6 +15,7 @@ from typing import Any
 from pyroute2 import IPRoute, NetlinkError
 
 from lxdnode.drivers.command import run
+from lxdnode.drivers.devices import returned
 from lxdnode.drivers.errors import DriverError, explain
 from lxdnode.drivers.network import openvswitch, ports
 from lxdnode.drivers.runtime import netlink
@@ -218,7 +219,7 @@ def restore(nic: Nic) -> None:
     try:
         with _kernel() as kernel:
             for link in kernel.get_links(ext_mask=WHOLE):
-                if _identity(link) == nic.identity and _is_known(link, nic.link):
+                if _identity(link) == nic.identity and returned.is_known(link, nic):
                     _remove_names(nic, link["index"])
                     if nic.before:
                         _reset(kernel, link, nic.link, nic.before)
@@ -240,7 +241,7 @@ def _remove_false(nic: Nic) -> None:
     leaves the network in which it was made."""
     try:
         with _kernel() as kernel:
-            for link in (link for link in kernel.get_links(ext_mask=WHOLE) if _is_called(link, nic.link)):
+            for link in (link for link in kernel.get_links(ext_mask=WHOLE) if returned.is_meant(link, nic)):
                 if (kind := _kind(link)) not in (None, "bridge", "bond") and not nic.identity.startswith(f"{kind} "):
                     kernel.link("del", index=link["index"])
     except NetlinkError as error:
@@ -251,17 +252,6 @@ def _forget_port(nic: Nic) -> None:
     """Open vSwitch remembers a port whose interface has gone."""
     if nic.type == "veth" and nic.link and openvswitch.is_switch(nic.link):
         openvswitch.remove_port(nic.link, nic.host_name)
-
-
-def _is_known(link: Any, name: str) -> bool:
-    """Whether an interface with the right identity is the one and no other: only hardware has an address for good."""
-    return _is_called(link, name) or link.get_attr("IFLA_PERM_ADDRESS") is not None
-
-
-def _is_called(link: Any, name: str) -> bool:
-    """Also by a further name: if root inside has given it that one, it comes back and cannot be renamed."""
-    further = link.get_attr("IFLA_PROP_LIST")
-    return name in (link.get_attr("IFLA_IFNAME"), *(further.get_attrs("IFLA_ALT_IFNAME") if further else ()))
 
 
 def _reset(kernel: Any, link: Any, name: str, before: Own) -> None:

@@ -1,6 +1,7 @@
 """Network interfaces of containers (spec/config-keys.md 6, "nic")."""
 
 import secrets
+import socket
 from typing import Literal
 
 import msgspec
@@ -70,6 +71,7 @@ def _start(plug: Plug) -> list[Part]:
         identity=identity,
         before=before if kind == "physical" else None,  # A function is given back by its note.
         names=links.further_names(parent) if identity else None,
+        number=socket.if_nametoindex(parent) if identity else 0,
     )
     if kind == "bridged" and openvswitch.is_switch(parent):
         return [_on_switch(plug.name, nic, part)]

@@ -72,7 +72,8 @@ class Nic(msgspec.Struct, frozen=True, tag_field="part"):
     unless that is "". macvlan: on top of the host's `link`. phys: the host's `link` itself, by its `identity`
     (links.py), and as it was `before`. `on_switch`: `link` is a bridge of Open vSwitch, of which LXC is not told.
     `vlan`: the one of the bridge in which it is, 0 for none. `filtered`: it may send under its own address alone.
-    `names`: the further ones that the host's `link` had, None where a former release has not noted them."""
+    `names`: the further ones that the host's `link` had, None where a former release has not noted them.
+    `number`: the one that it had there, or 0."""
 
     name: str
     host_name: str
@@ -86,6 +87,7 @@ class Nic(msgspec.Struct, frozen=True, tag_field="part"):
     vlan: int = 0
     filtered: bool = False
     names: tuple[bytes, ...] | None = None
+    number: int = 0
 
 
 class Mount(msgspec.Struct, frozen=True, tag_field="part"):

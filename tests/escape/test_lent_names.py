@@ -68,5 +68,28 @@ def test_nor_does_that_name_hide_a_false_interface(guest: Guest) -> None:
     assert "own0" not in found
 
 
+@pytest.mark.parametrize("is_false", [False, True])
+def test_nor_does_that_name_on_a_second_interface(guest: Guest, is_false: bool) -> None:
+    """The first one cannot get it then, and is called nothing that the host knows."""
+    ip = [*host_of(guest.server).enter, "ip", "link"]
+    run(*ip, "add", "below0", "type", "veth", "peer", "name", "below1")
+    for one in "01":
+        run(*ip, "add", "link", f"below{one}", "name", f"own{one}", "type", "macvlan", "mode", "bridge")
+        guest.plug(**{f"own{one}": {"type": "nic", "nictype": "physical", "parent": f"own{one}", "name": f"phys{one}"}})
+    guest.power("start")
+    inside = [*_inside(guest), "ip", "-o", "link"]
+    if is_false:
+        number = run(*inside, "show", "phys0").partition(":")[0]
+        run(*inside, "del", "phys0")
+        run(*inside, "add", "phys0", "index", number, "type", "ifb")
+    run(*inside, "property", "add", "dev", "phys0", "altname", "taken0")
+    run(*inside, "property", "add", "dev", "phys1", "altname", "own0")
+    guest.power("stop")
+    found = run(*ip)
+    run(*ip, "del", "taken0", check=False)
+    run(*ip, "del", "below0")
+    assert ("altname" in found, "own0@below0" in found) == (False, not is_false)
+
+
 def _inside(guest: Guest) -> list[str]:
     return ["nsenter", "-t", str(guest.server.get(f"{guest.url}/state")["pid"]), "--user", "--net", "--"]
