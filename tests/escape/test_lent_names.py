@@ -91,5 +91,20 @@ def test_nor_does_that_name_on_a_second_interface(guest: Guest, is_false: bool) 
     assert ("altname" in found, "own0@below0" in found) == (False, not is_false)
 
 
+@pytest.mark.usefixtures("lent")
+def test_a_false_interface_does_not_keep_the_true_one_from_its_name(guest: Guest) -> None:
+    """liblxc brings the false one first, by its number. The true one stayed as root inside had called it."""
+    inside, init = _inside(guest), str(guest.server.get(f"{guest.url}/state")["pid"])
+    number = run(*inside, "sh", "-c", "ip -o link show phys0 | cut -d: -f1").strip()
+    keep = [*inside, "unshare", "--net", "sh", "-c", "echo; exec cat"]
+    with subprocess.Popen(keep, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as keeper:
+        assert keeper.stdout is not None and keeper.stdout.readline()
+        run(*inside, *f"ip link set phys0 netns {keeper.pid}".split())
+        run(*inside, *f"ip link add false0 index {number} type ifb".split())
+        run("nsenter", "-t", str(keeper.pid), "--user", "--net", "--", "ip", "link", "set", "phys0", "netns", init)
+    guest.power("stop")
+    assert "own0@own1" in run(*host_of(guest.server).enter, "ip", "link")
+
+
 def _inside(guest: Guest) -> list[str]:
     return ["nsenter", "-t", str(guest.server.get(f"{guest.url}/state")["pid"]), "--user", "--net", "--"]

@@ -5,7 +5,7 @@ device (drivers/devices does) and to hold locks of operations."""
 
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -109,6 +109,10 @@ class Plugging:
         """Takes back what was in a container that has ended. An interface with a name of its own goes at once: the
         kernel keeps it as long as a connection lingers, and the next start needs the name."""
         namespace = "" if live.network is None else f"/proc/self/fd/{live.network}"
+        for nic in (part for one in live.plugged.values() for part in one.parts if isinstance(part, Nic)):
+            if nic.type == "phys":  # What liblxc has brought back may have the name of one that is still inside.
+                with suppress(DriverError):  # It is tried again below, and told then.
+                    await trio.to_thread.run_sync(links.restore, nic)
         for one in live.plugged.values():
             for part in (part for part in one.parts if isinstance(part, Nic)):
                 if namespace or (part.type == "veth" and "host_name" in one.entry):
