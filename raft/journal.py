@@ -239,10 +239,9 @@ class Journal:
 
     @property
     def unopposed(self) -> int:
-        """At a start: up to where no leader will cut this log. That is all of it for who has been the only voter since
-        the last commit that it knows."""
-        is_alone = self.members_at(self.commit).voters == self.members.voters == (self.identity.member,)
-        return self.last if is_alone else self.commit
+        """At a start: up to where no leader will cut this log. That is all of it for the only voter, also by an entry
+        not known to be committed: who lacks that entry needs this member's vote, and does not get it."""
+        return self.last if self.members.voters == (self.identity.member,) else self.commit
 
     # What the disk is told, and what it has told.
 

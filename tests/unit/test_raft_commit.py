@@ -4,8 +4,8 @@ from collections.abc import Callable, Collection
 
 import pytest
 
-from lxdnode.raft.driver import UNCOMMITTED
-from tests.harness.changes import raise_counter
+from lxdnode.raft.driver import IDLE_COMMIT, UNCOMMITTED
+from tests.harness.changes import member_put, raise_counter, transaction
 from tests.harness.inhabitants import Member
 from tests.harness.lone import Lone
 from tests.harness.simulation import Broken, World
@@ -108,3 +108,20 @@ def test_what_nobody_commits_does_not_pile_up(size: int, most: int) -> None:
     for _ in range(most):
         lone.acknowledge(2, lone.driver.journal.last)
     assert lone.results, "what waited came into the log once there was room"
+
+
+def test_who_has_just_become_the_only_voter_starts_on_a_full_disk_with_all_that_it_has_acknowledged() -> None:
+    lone = Lone((1, 2))
+    lone.lead()
+    lone.worker.held = True
+    lone.wait(IDLE_COMMIT + 0.02)  # a sync is under way, so that both share the next record
+    lone.propose(change=transaction(lone.driver.state, 1, writes=(member_put(2, voter=False),)))
+    lone.propose(b"last")
+    lone.worker.held = False
+    lone.settle()
+    acknowledged = lone.driver.state.get("t", "", "n")
+    assert acknowledged is not None
+    lone.disk.full = True
+    lone.start()
+    assert lone.driver.disk_full
+    assert lone.driver.state.get("t", "", "n") == acknowledged
