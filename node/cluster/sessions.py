@@ -138,7 +138,8 @@ class Sessions:
         """Makes a session the current one; the store before stays in `raft.new/` until `forget`."""
         exchange(self._store, self._other)
         before, self.current = self.current, session
-        await before.end()
+        with trio.CancelScope(shield=True):  # The caller must learn that they have changed places.
+            await before.end()
 
     async def revert(self) -> Log:
         """Takes an adoption back: the store before is opened again."""

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from lxdnode.drivers.storage.registry import find
 from lxdnode.node import cli
 from lxdnode.node.cluster.join import Join
 from lxdnode.node.cluster.nouns import Nouns
+from lxdnode.node.cluster.sessions import Session
 def flagged(word):
     return os.path.exists(os.environ["LXD_DIR"] + "." + word)
 def slow(descriptor, sync=os.fdatasync):
@@ -38,6 +39,13 @@ def held(word, step):
     return late
 async def create(self, create=find("dir").create):
     return {**self.config, "source": str(self.source)} if flagged("takes") else await create(self)
+async def end(self, end=Session.end):
+    await end(self)
+    if flagged("ends"):
+        os.unlink(os.environ["LXD_DIR"] + ".ends")
+        os.kill(os.getpid(), 15)
+        await trio.sleep(3)
+Session.end = end
 os.fdatasync, find("dir").create = slow, create
 Join._catch_up, Nouns.settle_own = held("caught-up", Join._catch_up), held("parts", Nouns.settle_own)
 cli.main()
@@ -49,7 +57,8 @@ _VOLUMES = "/1.0/storage-pools/{}/volumes/custom"
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A cluster of one, and a server that will join it. Files DIRECTORY.WORD change what a daemon does. `slow`: its
     syncs wait. `caught-up`, `parts`: its join waits after that step. `parts-fails`: it fails there. `takes`: a pool on
-    `dir` is taken with what is in it, as those on LVM and ZFS are."""
+    `dir` is taken with what is in it, as those on LVM and ZFS are. `ends`: the daemon is told to end
+    while it closes the store of before."""
     made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "j")
     for member in made.members:
         member.program = [sys.executable, "-c", _PROGRAM]
@@ -112,6 +121,18 @@ def test_a_join_that_fails_leaves_the_pool_that_the_server_had(two: Cluster) -> 
 def test_a_join_that_fails_removes_the_pool_that_it_made(two: Cluster) -> None:
     _fail_to_join(two)
     assert not (two[2].directory / "storage-pools/default").exists()
+
+
+def test_a_daemon_that_is_ended_as_the_stores_change_places_keeps_its_own(two: Cluster) -> None:
+    joiner = two[2]
+    joiner.post("/1.0/profiles", {"name": "mine"})
+    Path(f"{joiner.directory}.ends").touch()
+    with suppress(Exception):
+        joiner.put("/1.0/cluster", two.join_request(joiner))
+    assert joiner.process is not None
+    joiner.process.wait(20)
+    joiner.start().wait_ready_without_quorum()
+    assert "/1.0/profiles/mine" in joiner.get("/1.0/profiles")
 
 
 def test_a_container_that_is_made_during_a_join_stays(two: Cluster) -> None:
