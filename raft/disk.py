@@ -22,11 +22,12 @@ class Disk(Protocol):
     def append(self, name: str, data: bytes) -> None: ...
     def truncate(self, name: str, size: int) -> None: ...
     def sync(self, name: str) -> None: ...
-    def renew(self, name: str, start: int, end: int) -> None:
-        """Make durable what a start found between two offsets, and the names of all files.
+    def renew(self, name: str, start: int, data: bytes) -> None:
+        """Make durable what a start found at an offset, and the names of all files.
 
         Written once more in its place: a process that was killed leaves it in the page cache, where after a failed sync
-        it counts as written, so that another sync would pass it over."""
+        it counts as written, so that another sync would pass it over. Nor can it be read again: the kernel may have
+        dropped it."""
 
     def publish(self, name: str, target: str) -> None:
         """Sync the file, give it the name `target` in place of what had it, and sync the directory."""
@@ -140,12 +141,11 @@ class Directory:
         if self._sync:
             os.fdatasync(self._descriptor(name))
 
-    def renew(self, name: str, start: int, end: int) -> None:
+    def renew(self, name: str, start: int, data: bytes) -> None:
         if not self._sync:
             return
         descriptor = os.open(name, os.O_RDWR | os.O_CLOEXEC, dir_fd=self._directory)
         try:
-            data = os.pread(descriptor, end - start, start)
             os.lseek(descriptor, start, os.SEEK_SET)
             _write(descriptor, data)
             os.fdatasync(descriptor)

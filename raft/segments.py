@@ -35,7 +35,7 @@ class Segments:
         self._disk = disk
         self._starts: list[tuple[str, int]] = []  # each segment and the committed index with which it begins
         self._tail: Tail
-        self._found: tuple[int, int] | None = None  # where the last record is that a start read
+        self._found: tuple[int, bytes] | None = None  # the last record that a start read, behind its offset
 
     @classmethod
     def create(cls, disk: Disk, head: Head) -> "Segments":
@@ -110,7 +110,7 @@ def load(disk: Disk, limit: int = SEGMENT_LIMIT) -> tuple[Journal, Segments]:
     segments = Segments(disk)
     journal: Journal | None = None
     for name in names:
-        records, ends, size = _read(disk, name, torn_end_allowed=name == names[-1])
+        records, ends, data = _read(disk, name, torn_end_allowed=name == names[-1])
         head = records[0].head
         assert head is not None
         journal = journal or Journal(head, limit)
@@ -118,14 +118,14 @@ def load(disk: Disk, limit: int = SEGMENT_LIMIT) -> tuple[Journal, Segments]:
             journal.replay(record)
         segments._starts.append((name, head.index))
     assert journal is not None
-    segments._tail = Tail(disk, names[-1], ends[-1], torn=ends[-1] < size)
-    segments._found = ends[-2], ends[-1]
+    segments._tail = Tail(disk, names[-1], ends[-1], torn=ends[-1] < len(data))
+    segments._found = ends[-2], data[ends[-2] : ends[-1]]
     journal.segment_size = ends[-1]
     return journal, segments
 
 
-def _read(disk: Disk, name: str, *, torn_end_allowed: bool) -> tuple[list[Record], list[int], int]:
-    """The records of a segment, its beginning and where each of them ends, and its size."""
+def _read(disk: Disk, name: str, *, torn_end_allowed: bool) -> tuple[list[Record], list[int], bytes]:
+    """The records of a segment, its beginning and where each of them ends, and its bytes."""
     data = read_needed(disk, name)
     ends, records = [0], []
     for offset, payload in payloads(data):
@@ -136,7 +136,7 @@ def _read(disk: Disk, name: str, *, torn_end_allowed: bool) -> tuple[list[Record
         raise _damage(name, f"is damaged at byte {ends[-1]} of {len(data)}")
     if not records or records[0].head is None:
         raise _damage(name, "has no head")
-    return records, ends, len(data)
+    return records, ends, data
 
 
 def _decode(name: str, payload: bytes) -> Record:

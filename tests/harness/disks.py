@@ -42,6 +42,10 @@ class _File:
         """The kernel gives up: what it did not write counts as written from now on."""
         self._dirty.clear()
 
+    def evict(self) -> None:
+        if not self._dirty:
+            self.data = self.disk + bytes(len(self.data) - len(self.disk))
+
     def cut_power(self, chance: random.Random) -> None:
         """A part of what was not synced is there: up to some byte, and with holes."""
         missing = chance.choice((0.0, 0.3))
@@ -107,10 +111,10 @@ class MemoryDisk:
         self._check_sync(name)
         self._files[name].sync()
 
-    def renew(self, name: str, start: int, end: int) -> None:
+    def renew(self, name: str, start: int, data: bytes) -> None:
         if "starts_renew" not in self._off:
             self._burn()
-            self._files[name].write(start, self.read(name, start, end - start))
+            self._files[name].write(start, data)
             self.sync(name)
             self._sync_names()
 
@@ -183,6 +187,11 @@ class MemoryDisk:
         with contextlib.suppress(Stopped, Damaged, OSError):
             job()
         self.fuse = None
+
+    def evict(self) -> None:
+        """The kernel drops from the page cache what it takes for written."""
+        for file in self._files.values():
+            file.evict()
 
     def cut_power(self) -> None:
         """Files lose what was not synced, or some sectors of it; names are as they were after some change."""

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection
 
 import pytest
 
-from lxdnode.raft.driver import IDLE_COMMIT, UNCOMMITTED
+from lxdnode.raft.driver import DISK_RETRY, IDLE_COMMIT, UNCOMMITTED
 from tests.harness.changes import member_put, raise_counter, transaction
 from tests.harness.inhabitants import Member
 from tests.harness.lone import Lone
@@ -124,4 +124,21 @@ def test_who_has_just_become_the_only_voter_starts_on_a_full_disk_with_all_that_
     lone.disk.full = True
     lone.start()
     assert lone.driver.disk_full
+    assert lone.driver.state.get("t", "", "n") == acknowledged
+
+
+def test_a_start_on_a_full_disk_writes_again_what_it_has_read_and_not_what_is_left_of_it() -> None:
+    lone = Lone((1,))
+    lone.wait(IDLE_COMMIT + 0.1)
+    lone.worker.held = True
+    lone.propose(b"in the page cache")
+    lone.worker.die(lone.disk, 1)
+    lone.disk.full = True
+    lone.start()
+    lone.disk.evict()
+    lone.disk.full = False
+    lone.wait(DISK_RETRY + 0.1)
+    lone.propose(b"acknowledged")
+    acknowledged = lone.driver.state.get("t", "", "n")
+    lone.lose_power()
     assert lone.driver.state.get("t", "", "n") == acknowledged
