@@ -23,12 +23,23 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def exchange(one: Path, other: Path) -> None:
-    """Each of two paths on one file system gets the other's name, atomically and durably (renameat2 of Linux)."""
+    """Each of two paths on one file system gets the other's name, atomically and durably (renameat2 of Linux).
+
+    After an OSError each has its own: the caller may remove `other` then."""
+    swap(one, other)
+    try:
+        sync_folder(one.parent)
+    except OSError:
+        swap(one, other)
+        raise
+
+
+def swap(one: Path, other: Path) -> None:
+    """As `exchange`, and not yet durably."""
     names = os.fsencode(one), os.fsencode(other)
     if _libc.renameat2(_AT_FDCWD, names[0], _AT_FDCWD, names[1], _RENAME_EXCHANGE):
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code), str(one), None, str(other))
-    sync_folder(one.parent)
 
 
 @contextmanager

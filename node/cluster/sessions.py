@@ -11,7 +11,7 @@ import trio
 
 from lxdnode.drivers.host.syncing import sync_folder
 from lxdnode.node.cluster.first import FIRST, first_transaction, new_cluster
-from lxdnode.node.durable import exchange, left_work
+from lxdnode.node.durable import exchange, left_work, swap
 from lxdnode.node.members.members import OWN_PROGRAM
 from lxdnode.node.wire.keypair import KeyPair
 from lxdnode.raft import recovery
@@ -143,7 +143,8 @@ class Sessions:
 
     async def revert(self) -> Log:
         """Takes an adoption back: the store before is opened again."""
-        exchange(self._store, self._other)
+        swap(self._store, self._other)  # It stays so when the sync fails: the next start must find the store before.
+        sync_folder(self._store.parent)
         await self.current.end()
         log = Log.open(self._store, self._dial)
         self.current = await self._started(log)

@@ -15,10 +15,10 @@ from tests.harness.daemons import ApiError, Cluster, within
 pytestmark = pytest.mark.slow
 
 _PROGRAM = """
-import os, time, trio
+import os, sys, time, trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.registry import find
-from lxdnode.node import cli
+from lxdnode.node import cli, durable
 from lxdnode.node.cluster.join import Join
 from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.sessions import Session
@@ -45,7 +45,11 @@ async def end(self, end=Session.end):
         os.unlink(os.environ["LXD_DIR"] + ".ends")
         os.kill(os.getpid(), 15)
         await trio.sleep(3)
-Session.end = end
+def sync_folder(folder, sync=durable.sync_folder):
+    if flagged("unsynced") and sys._getframe(1).f_code.co_name == "exchange":
+        raise OSError(28, "No space left on device")
+    sync(folder)
+Session.end, durable.sync_folder = end, sync_folder
 os.fdatasync, find("dir").create = slow, create
 Join._catch_up, Nouns.settle_own = held("caught-up", Join._catch_up), held("parts", Nouns.settle_own)
 cli.main()
@@ -58,7 +62,7 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A cluster of one, and a server that will join it. Files DIRECTORY.WORD change what a daemon does. `slow`: its
     syncs wait. `caught-up`, `parts`: its join waits after that step. `parts-fails`: it fails there. `takes`: a pool on
     `dir` is taken with what is in it, as those on LVM and ZFS are. `ends`: the daemon is told to end
-    while it closes the store of before."""
+    while it closes the store of before. `unsynced`: the exchange of the stores cannot be synced."""
     made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "j")
     for member in made.members:
         member.program = [sys.executable, "-c", _PROGRAM]
@@ -131,6 +135,17 @@ def test_a_daemon_that_is_ended_as_the_stores_change_places_keeps_its_own(two: C
         joiner.put("/1.0/cluster", two.join_request(joiner))
     assert joiner.process is not None
     joiner.process.wait(20)
+    joiner.start().wait_ready_without_quorum()
+    assert "/1.0/profiles/mine" in joiner.get("/1.0/profiles")
+
+
+def test_a_joiner_that_cannot_sync_the_exchange_of_the_stores_keeps_its_own(two: Cluster) -> None:
+    joiner = two[2]
+    joiner.post("/1.0/profiles", {"name": "mine"})
+    Path(f"{joiner.directory}.unsynced").touch()
+    with pytest.raises(ApiError, match="No space left"):
+        joiner.put("/1.0/cluster", two.join_request(joiner))
+    joiner.end()
     joiner.start().wait_ready_without_quorum()
     assert "/1.0/profiles/mine" in joiner.get("/1.0/profiles")
 
