@@ -13,6 +13,7 @@ import trio
 from lxdnode.node.cluster import remains
 from lxdnode.node.cluster.accept import Accepted, check_certificate, check_entities, check_same, neighbours
 from lxdnode.node.cluster.join import Join, JoinRequest
+from lxdnode.node.cluster.newcomers import Newcomers
 from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.refetch import Refetching
 from lxdnode.node.cluster.sessions import Sessions
@@ -54,6 +55,7 @@ class Membership:
         self, node: Node, sessions: Sessions, configuration: Configuration, endpoints: Endpoints, nouns: Nouns
     ) -> None:
         self._node = node
+        self.newcomers = Newcomers(node)
         self._sessions = sessions
         self._configuration = configuration
         self._endpoints = endpoints
@@ -345,6 +347,8 @@ class Membership:
             await self._node.log.serve(stream, number)
         elif peer.fingerprint and (number := trust.former_member_of(peer.fingerprint)):
             await self._node.log.dismiss(stream, number)
+        elif peer.fingerprint and (number := self.newcomers.number_of(peer.fingerprint)):
+            await self._node.log.serve(stream, number)
         else:
             logger.info("a stream of no member was refused", address=peer.address, fingerprint=peer.fingerprint)
 

@@ -1,0 +1,39 @@
+"""A member that comes back to a cluster whose leader has joined while it was away."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import PREFIX
+from tests.cluster.test_votes import voters
+from tests.harness.daemons import Cluster, within
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def four(directory: Path) -> Iterator[Cluster]:
+    """Three members, and a server that will join them."""
+    made = Cluster(directory / "u", 4, PREFIX + "u")
+    try:
+        made.start()[1].found()
+        made.join(made[2])
+        made.join(made[3])
+        yield made
+    finally:
+        made.stop()
+
+
+def test_a_member_follows_a_leader_that_has_joined_while_it_was_away(four: Cluster) -> None:
+    first, away, new = four[1], four[3], four[4]
+    within(15, "all three vote", lambda: len(voters(first)) == 3)
+    away.end()
+    four.join(new)
+    within(30, "the new one votes in its place", lambda: sorted(voters(first)) == ["m1", "m2", "m4"])
+    while (leader := four.leader()) is not new:
+        leader.end()
+        leader.start().wait_ready()
+    first.post("/1.0/profiles", {"name": "meanwhile"})
+    away.start().wait_ready_without_quorum()
+    within(20, "it catches up", lambda: "/1.0/profiles/meanwhile" in away.get("/1.0/profiles"))
