@@ -345,10 +345,10 @@ class Membership:
         trust = self._node.trust
         if peer.fingerprint and (number := trust.member_of(peer.fingerprint)):
             await self._node.log.serve(stream, number)
+        elif peer.fingerprint and (number := self.newcomers.number_of(peer.fingerprint)):
+            await self._node.log.serve(stream, number)  # It may be a former one that has joined again.
         elif peer.fingerprint and (number := trust.former_member_of(peer.fingerprint)):
             await self._node.log.dismiss(stream, number)
-        elif peer.fingerprint and (number := self.newcomers.number_of(peer.fingerprint)):
-            await self._node.log.serve(stream, number)
         else:
             logger.info("a stream of no member was refused", address=peer.address, fingerprint=peer.fingerprint)
 

@@ -25,8 +25,15 @@ def four(directory: Path) -> Iterator[Cluster]:
         made.stop()
 
 
-def test_a_member_follows_a_leader_that_has_joined_while_it_was_away(four: Cluster) -> None:
+@pytest.mark.parametrize("again", [False, True], ids=["new", "again"])
+def test_a_member_follows_a_leader_that_has_joined_while_it_was_away(four: Cluster, again: bool) -> None:
+    """`again`: it knows the leader's key as that of a member that was removed."""
     first, away, new = four[1], four[3], four[4]
+    if again:
+        four.join(new)
+        first.delete("/1.0/cluster/members/m4")
+        within(15, "it knows", lambda: len(away.get("/1.0/cluster/members")) == 3)
+        within(15, "the other has left", lambda: not new.get("/1.0/cluster")["enabled"])
     within(15, "all three vote", lambda: len(voters(first)) == 3)
     away.end()
     four.join(new)
