@@ -25,7 +25,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 def exchange(one: Path, other: Path) -> None:
     """Each of two paths on one file system gets the other's name, atomically and durably (renameat2 of Linux).
 
-    After an OSError each has its own: the caller may remove `other` then."""
+    After an OSError each has its own, and the caller may remove `other`. Known gap: not if the way back fails too."""
     swap(one, other)
     try:
         sync_folder(one.parent)

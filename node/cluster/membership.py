@@ -33,6 +33,7 @@ from lxdnode.node.wire import keypair
 from lxdnode.node.wire.fingerprint import fingerprint_of
 from lxdnode.node.wire.http import request
 from lxdnode.node.wire.keypair import KeyPair
+from lxdnode.node.wire.waiting import unless
 from lxdnode.raft.log import Log
 from lxdnode.raft.transport import BROKEN
 
@@ -346,7 +347,8 @@ class Membership:
         if peer.fingerprint and (number := trust.member_of(peer.fingerprint)):
             await self._node.log.serve(stream, number)
         elif peer.fingerprint and (number := self.newcomers.number_of(peer.fingerprint)):
-            await self._node.log.serve(stream, number)  # It may be a former one that has joined again.
+            disowned = partial(self.newcomers.until_disowned, peer.fingerprint, number)
+            await unless(partial(self._node.log.serve, stream, number), disowned)  # It may be a former one, too.
         elif peer.fingerprint and (number := trust.former_member_of(peer.fingerprint)):
             await self._node.log.dismiss(stream, number)
         else:

@@ -45,7 +45,7 @@ def believed(answers: dict[int, Keys]) -> dict[str, int]:
 
 
 class Newcomers:
-    """Asks only while this member has no leader, and somebody unknown dials it."""
+    """Asks when somebody unknown dials this member while it has no leader, and until it knows who was let in."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -58,11 +58,23 @@ class Newcomers:
         are asked then, for its next try."""
         if self._node.log.status().leader is not None:
             return 0
-        number = self._numbers.get(fingerprint, 0) if trio.current_time() < self._until else 0
-        if number and rules.find_member(self._node.store.view(), number) is None:
+        if (number := self._told(fingerprint)) and rules.find_member(self._node.store.view(), number) is None:
             return number
         self._wanted.set()
         return 0
+
+    async def until_disowned(self, fingerprint: str, number: int) -> None:
+        """Returns when nobody says any more that a key is that member's, unless the documents here have come to say it.
+        Who has said it may have been removed, and nobody would ever call a number removed that it has made up."""
+        while self._node.trust.member_of(fingerprint) != number:
+            if self._told(fingerprint) != number:
+                return
+            self._wanted.set()
+            await trio.sleep(_PAUSE)
+        await trio.sleep_forever()
+
+    def _told(self, fingerprint: str) -> int:
+        return self._numbers.get(fingerprint, 0) if trio.current_time() < self._until else 0
 
     async def ask_when_wanted(self, own: Log) -> None:
         """Runs until cancelled."""
@@ -70,14 +82,14 @@ class Newcomers:
             while True:
                 await self._wanted.wait()
                 self._wanted = trio.Event()
-                answers = await self._ask_all()
+                answers = await self._ask_all(own)
                 self._numbers = believed({number: keys for number, keys in answers.items() if not own.doubts(number)})
                 self._until = trio.current_time() + _BELIEVED
                 await trio.sleep(_PAUSE)
         finally:
             self._numbers = {}  # The next log may be that of another cluster.
 
-    async def _ask_all(self) -> dict[int, Keys]:
+    async def _ask_all(self, own: Log) -> dict[int, Keys]:
         answers: dict[int, Keys] = {}
 
         async def ask(number: int) -> None:
@@ -88,6 +100,6 @@ class Newcomers:
         with trio.move_on_after(_PATIENCE):
             async with trio.open_nursery() as nursery:
                 for member in rules.members(self._node.store.view()):
-                    if member.number != self._node.member:
+                    if member.number != self._node.member and not own.doubts(member.number):
                         nursery.start_soon(ask, member.number)
         return answers
