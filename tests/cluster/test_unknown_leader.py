@@ -13,9 +13,9 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def four(directory: Path) -> Iterator[Cluster]:
+def four(directory: Path, again: bool) -> Iterator[Cluster]:
     """Three members, and a server that will join them."""
-    made = Cluster(directory / "u", 4, PREFIX + "u")
+    made = Cluster(directory / ("again" if again else "new"), 4, PREFIX + "u")
     try:
         made.start()[1].found()
         made.join(made[2])
