@@ -22,6 +22,7 @@ from lxdnode.node.storage import volume_rules
 from lxdnode.node.storage.records import KIND, POOLS, PREFIX, VOLUMES, Pool, Volume
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.arrears import Arrears
+from lxdnode.node.store.bookmark import Bookmarker
 from lxdnode.node.store.documents import Draft
 from lxdnode.node.store.store import Store
 from tests.harness.logs import Cluster, within
@@ -77,6 +78,7 @@ class Place:
         driver.images, driver.held = self.images, self.held
         driver.mount_point.mkdir(parents=True, exist_ok=True)
         node: Any = SimpleNamespace(store=Store(log, number), log=log, member=number, notes=Notes(folder / "notes"))
+        node.bookmark = Bookmarker(folder, node.store)
         node.locks, node.arrears, node.until_ready = Locks(), Arrears(), trio.lowlevel.checkpoint
         pools: Any = SimpleNamespace(driver=lambda name: driver, held=lambda name: nullcontext())
         return Volumes(node, pools)
