@@ -2,11 +2,13 @@
 
 Owns members without containers, images, networks and storage; refuses to be a daemon (`daemons.py` runs those)."""
 
+import itertools
+import random
 import socket
 import ssl
 import uuid
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any, cast
@@ -151,11 +153,16 @@ def client_context(directory: Path, pair: KeyPair | None = None) -> Any:
     return context
 
 
+_PORTS = itertools.count(random.randrange(20_000))
+
+
 def free_port() -> int:
-    """A TCP port that nobody listens on now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+    """A TCP port that nobody listens on now. Not one that the kernel chooses: it may give that to the next who asks, or
+    connects."""
+    while True:
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", port := 10_000 + next(_PORTS) % 20_000))
+            return port
 
 
 @asynccontextmanager
