@@ -371,7 +371,7 @@ def test_what_runs_unreported_is_not_deleted_before_it_is_taken_up(three: Cluste
     create(member)
     for one in (others := [one for one in three.members if one is not member]):
         one.kill()
-    time.sleep(2)  # Until it misses them, and proposes nothing.
+    within(10, "it misses them, and proposes nothing", lambda: member.get("/internal/cluster/status")["missing"])
     pid = start(member)
     member.kill()
     for one in [one.start() for one in others]:

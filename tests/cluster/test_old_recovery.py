@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -40,34 +40,30 @@ def volume(member: Daemon) -> Path:
     return member.mounted / "storage-pools/default/custom/default_v"
 
 
-@pytest.mark.parametrize("three", ["v"], indirect=True)
-def test_no_deletion_is_ended_on_the_next_volume(three: Cluster) -> None:
-    make_volume(member := follower(three))
+def recover_in_a_deletion(three: Cluster, member: Daemon, path: str, make_again: Callable[[], object]) -> None:
+    """Its disk has the beginning of the deletion, and lacks its end and the next object of that name."""
     with ThreadPoolExecutor() as pool, ExitStack() as removal:
         removal.enter_context(at(member, "purge"))
-        deleted = pool.submit(member.delete, f"{CUSTOM}/custom/v")
-        time.sleep(1)  # Until it is condemned.
+        deleted = pool.submit(member.delete, path)
         with forgotten(three, member):
             removal.close()
             deleted.result()
-            make_volume(member)
+            make_again()
     recover(member)
-    time.sleep(2)  # For the reconciler.
+
+
+@pytest.mark.parametrize("three", ["v"], indirect=True)
+def test_no_deletion_is_ended_on_the_next_volume(three: Cluster) -> None:
+    make_volume(member := follower(three))
+    recover_in_a_deletion(three, member, f"{CUSTOM}/custom/v", lambda: make_volume(member))
+    time.sleep(2)  # For the reconciler, which has no event for doing nothing.
     assert (volume(member) / "mark").exists()
 
 
 @pytest.mark.parametrize("three", ["s"], indirect=True)
 def test_no_deletion_is_ended_on_the_next_snapshot(three: Cluster) -> None:
     make(member := follower(three), "c")
-    with ThreadPoolExecutor() as pool, ExitStack() as removal:
-        removal.enter_context(at(member, "purge"))
-        deleted = pool.submit(member.delete, f"{URL}/snapshots/s")
-        time.sleep(1)  # Until it is condemned.
-        with forgotten(three, member):
-            removal.close()
-            deleted.result()
-            member.post(f"{URL}/snapshots", {"name": "s"})
-    recover(member)
+    recover_in_a_deletion(three, member, f"{URL}/snapshots/s", lambda: member.post(f"{URL}/snapshots", {"name": "s"}))
     assert mark(member, "c/s").exists()
 
 

@@ -146,8 +146,10 @@ def test_nor_one_that_skips_tc_by_way_of_ifb(guest: Guest, moment: str) -> None:
     _start_again(guest, moment)
     python = inside(guest)
     enter = python[: python.index("/usr/bin/python3")]
-    if subprocess.run([*enter, "ip", "link", "add", "i0", "up", "type", "ifb"], capture_output=True).returncode:
+    made = subprocess.run([*enter, "ip", "link", "add", "i0", "up", "type", "ifb"], capture_output=True, text=True)
+    if "Unknown device type" in made.stderr:
         pytest.skip("this kernel has no ifb")
+    made.check_returncode()
     chain = 'chain out { type filter hook egress device "eth0" priority 0; meta mark 0 meta mark set 1 fwd to "i0"; }'
     run(*enter, "nft", f"table netdev own {{ {chain}; }}")
     own, past = (_datagram("0.0.0.0", "255.255.255.255", word) for word in (b"own", b"past"))
