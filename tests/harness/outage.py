@@ -27,7 +27,7 @@ POOLS = {
     "zfs": {"driver": "zfs", "config": {"size": "4GiB"}},
     "ceph": {"driver": "ceph", "config": {"ceph.osd.pg_num": "8", **_SMALL}},
 }
-_PLACE = Path("/var/lib/lxdn-outage")
+_PLACE = Path(os.environ.get("OUTAGE_IN", "/var/lib"), "lxdn-outage")
 _WRITE_BACK = {"/proc/sys/vm/dirty_writeback_centisecs": "0", "/sys/module/zfs/parameters/zfs_txg_timeout": "3600"}
 """The kernel writes no data by the clock: what nobody has synced is lost, also minutes later."""
 
