@@ -89,15 +89,17 @@ class Election:
             self._send(member, {"type": "stale", "term": self._core.term})
         elif self._guard.is_behind_its_loss and "who_forgot_elects_nobody" not in self._off:
             return
-        elif member in self._journal.members and not self._leader_lives(now) and self._is_current(message):
+        elif not self._leader_lives(now) and self._is_current(member, message):
             self._send(member, {"type": "prevote_ok", "term": self._core.term, "asked": message["term"]})
 
     def _leader_lives(self, now: float) -> bool:
         return self._core.is_leader or now - self._guard.heard_at < ELECTION_MIN
 
-    def _is_current(self, message: Message) -> bool:
+    def _is_current(self, member: int, message: Message) -> bool:
+        """As `guard.strangers_must_be_ahead` has it for the vote."""
         theirs = (message["last_log_term"], message["last_log_index"])
-        return theirs >= (self._journal.last_term, self._journal.last)
+        own = (self._journal.last_term, self._journal.last)
+        return theirs > own or (theirs == own and member in self._journal.members)
 
     def on_promise(self, member: int, message: Message) -> None:
         if message["asked"] != self._asked_in or self._asked_in != self._core.term:

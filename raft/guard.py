@@ -177,9 +177,12 @@ def matching_entries_stay(guard: Guard, now: float, member: int, message: Messag
 # For votes.
 
 
-def candidates_are_members(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """Only who is in this member's configuration can ask; who was removed is told so by the driver."""
-    return message if member in guard.journal.members else None
+def strangers_must_be_ahead(guard: Guard, now: float, member: int, message: Message) -> Message | None:
+    """Dissertation 4.1: a candidate may have joined in entries that this log lacks, and need its vote. Who was removed
+    is told so by the driver."""
+    theirs = message["last_log_term"], message["last_log_index"]
+    is_ahead = theirs > (guard.journal.last_term, guard.journal.last)
+    return message if is_ahead or member in guard.journal.members else None
 
 
 def who_forgot_elects_nobody(guard: Guard, now: float, member: int, message: Message) -> Message | None:
@@ -254,7 +257,7 @@ def next_never_up_by_reset(guard: Guard, member: int, message: Message, before: 
 _ALL: tuple[Rule, ...] = (old_terms_are_answered, newer_terms_are_adopted)
 _RULES: dict[str, tuple[Rule, ...]] = {
     "append_entries": (matching_entries_stay,),
-    "request_vote": (candidates_are_members, who_forgot_elects_nobody, live_leaders_are_kept, lost_votes_are_repeated),
+    "request_vote": (strangers_must_be_ahead, who_forgot_elects_nobody, live_leaders_are_kept, lost_votes_are_repeated),
     "response_vote": (voters_elect, votes_count_once),
     "next_node_idx": (followers_are_members, answers_are_of_this_log, lost_entries_are_sent_again),
 }

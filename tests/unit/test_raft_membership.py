@@ -335,3 +335,24 @@ def test_a_new_leader_knows_at_once_which_spares_keep_up() -> None:
     assert not lone.driver.core.keeps_up(4)
     lone.answer_all()
     assert lone.driver.core.keeps_up(4)
+
+
+def test_a_voter_that_was_away_elects_one_that_has_joined_meanwhile() -> None:
+    """Of four voters the leader falls, and the new one alone has its last entry: nobody else can be elected."""
+    world = World(seed=1)
+    leader = world.lead(3)
+    other, away = sorted(world.members.keys() - {leader.number})
+    world.kill(away)
+    commit_member(world, 4)
+    new = world.add(4, Members())
+    assert world.run(5, lambda: new.running.journal.durable == leader.running.journal.last)
+    commit_member(world, 4, voter=True)
+    world.cut_one_way(leader.number, other)
+    last = leader.running.journal.last
+    world.propose(leader.number, transaction(leader.running.state, leader.number))
+    assert world.run(1, lambda: new.running.journal.durable > last)
+    world.kill(leader.number)
+    world.heal()
+    world.start(away)
+    assert world.run(10, lambda: new.running.core.established), world.describe()
+    world.settle()

@@ -136,11 +136,11 @@ def a_vote_leaves_when_it_is_durable(off: Collection[str]) -> None:  # fault 9
     assert lone.sent("response_vote", to=2)
 
 
-@needs("candidates_are_members")
-def a_stranger_gets_no_vote(off: Collection[str]) -> None:  # fault 3
+@needs("strangers_must_be_ahead")
+def a_stranger_that_knows_no_more_gets_no_vote(off: Collection[str]) -> None:  # fault 3
     lone = Lone(off=off)
     lone.driver.link(9, up=True)
-    _ask_for_vote(lone, 9)
+    _ask_for_vote(lone, 9, last_log_index=lone.driver.journal.last, last_log_term=lone.driver.journal.last_term)
     assert not lone.sent("response_vote")
     assert lone.driver.core.term == 1
 
