@@ -325,6 +325,12 @@ class Driver:
         lacking = len(voters) - len(away) < self.journal.members.quorum
         return away if lacking and (self.halt.removed or self._now - self._started > GRACE) else ()
 
+    @property
+    def is_unconfirmable(self) -> bool:
+        """Whether no barrier can pass for now. The only voter needs an entry of its own term on its disk."""
+        is_stuck = self.disk_full and self.core.alone and not self.core.established
+        return bool(self.missing) or self.halt.is_on or is_stuck
+
     # Disk.
 
     def _sync(self, now: float) -> None:

@@ -166,7 +166,7 @@ class Log:
 
         At once when no majority can be reached, or this program cannot apply it, unless the caller has all the time
         (`caught_up`)."""
-        if timeout < float("inf") and (self._driver.missing or self._driver.halt.is_on):
+        if timeout < float("inf") and self._driver.is_unconfirmable:
             raise Stale(self.state.index)
         arrived = trio.Event()
         self._driver.reads.begin(arrived.set)

@@ -94,6 +94,8 @@ class Reads:
             return
         self._core.round += 1
         index = self._core.commit if self._core.established else None
+        if index is None:  # on a full disk that lasts; the answer to the last question is one to all before it
+            self.forget(member)
         self._questions.append(_Question(member, token, self._core.round, index))
 
     def on_echo(self, member: int, round_: int) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.raft.log import BARRIER_TIMEOUT
 from tests.harness.daemons import ApiError, Cluster, Daemon, unhurried, within
 from tests.harness.namespaces import run
 
@@ -171,7 +172,9 @@ def test_a_server_starts_on_a_full_disk_with_all_that_it_has_acknowledged(small:
     ballast = fill(small)
     small.program = [sys.executable, "-c", _FULL]
     small.start().wait_ready_without_quorum()
-    assert "/1.0/profiles/last" in small.get("/1.0/profiles")
+    began = time.monotonic()
+    assert all("/1.0/profiles/last" in small.get("/1.0/profiles") for _ in range(20))
+    assert time.monotonic() - began < 20 * BARRIER_TIMEOUT / 2, "reads wait for barriers that cannot pass"
     small.put("/1.0/containers/c1/state", {"action": "stop", "force": True})
     with pytest.raises(ApiError, match="disk of this member is full"):
         small.post("/1.0/profiles", {"name": "refused"})

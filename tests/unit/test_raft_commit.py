@@ -127,6 +127,15 @@ def test_who_has_just_become_the_only_voter_starts_on_a_full_disk_with_all_that_
     assert lone.driver.state.get("t", "", "n") == acknowledged
 
 
+def test_the_only_voter_that_starts_on_a_full_disk_piles_up_no_questions() -> None:
+    lone = Lone((1,))
+    lone.disk.full = True
+    lone.start()
+    lone.driver.reads.begin(lambda: None)
+    lone.wait(5)
+    assert len(lone.driver.reads._questions) == 1
+
+
 def test_a_start_on_a_full_disk_writes_again_what_it_has_read_and_not_what_is_left_of_it() -> None:
     lone = Lone((1,))
     lone.wait(IDLE_COMMIT + 0.1)
