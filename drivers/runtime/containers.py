@@ -30,6 +30,7 @@ from lxdnode.drivers.storage import tree
 
 Target = Literal["stop", "reboot"]
 _KILL_LIMIT, _KILL_PATIENCE = 30.0, 2.0
+_ASK_AGAIN = 2.0
 _FREEZE_LIMIT = 10.0
 _RULE_LIMIT = 10
 _PACE = 1.0
@@ -103,11 +104,17 @@ class Running:
             with trio.move_on_after(_KILL_PATIENCE):
                 await self.init.wait()
 
-    def shut_down(self) -> None:
-        """Asks init to end, in the language that it knows; `ended` tells when it has."""
-        comm = Path(f"/proc/{self.init.pid}/comm")
-        is_systemd = self.alive and comm.read_bytes().strip() == b"systemd"
-        self.init.signal(signal.SIGRTMIN + 3 if is_systemd else signal.SIGPWR)
+    async def shut_down(self) -> None:
+        """Asks init to end, in the language that it knows, until it has: one that has just begun does not hear it."""
+        while self.init.alive:
+            self._ask_to_end()
+            with trio.move_on_after(_ASK_AGAIN):
+                await self.init.wait()
+
+    def _ask_to_end(self) -> None:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It has just ended.
+            is_systemd = Path(f"/proc/{self.init.pid}/comm").read_bytes().strip() == b"systemd"
+            self.init.signal(signal.SIGRTMIN + 3 if is_systemd else signal.SIGPWR)
 
     async def freeze(self, frozen: bool) -> None:
         """Stops or continues all of its processes. DriverError when the kernel has not done it in 10 s: then those that

@@ -57,7 +57,8 @@ class Boot:
     async def _start(self, one: Expanded, ended: trio.Event) -> None:
         try:
             now = self._containers.runner.reports.as_reported(one.id)  # It may have changed while others started.
-            if now.container.member == self._node.member and _starts_with_daemon(now):
+            is_due = now.container.member == self._node.member and _starts_with_daemon(now)
+            if is_due and not self._node.shutdown.is_set():  # `end_all` would not know of it.
                 await self._containers.start(one.id, stateful=now.status.stateful)
         except Exception as error:  # Whatever it is: the others start, and so does the daemon.
             logger.error("container does not start with the daemon", container=one.name, exc_info=error)
@@ -108,9 +109,8 @@ class Boot:
 async def _shut_down(running: Running) -> None:
     try:
         await running.freeze(False)
-        running.shut_down()
         with trio.move_on_after(_SHUTDOWN):
-            await running.init.wait()
+            await running.shut_down()
         await running.kill()
         await running.ended()
     except DriverError as error:

@@ -34,7 +34,6 @@ from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
 
 logger = structlog.get_logger(__name__)
-_ASK_AGAIN = 2.0
 _COPYING = {"snapshot", "copy", "backup", "migrate", "publish"}
 """Work that reads the files of a container, which may run meanwhile."""
 _WAITING = {"update", "delete a snapshot", "rename a snapshot"}
@@ -313,14 +312,12 @@ class Lifecycle:
         self.runner.checkpoints.forget_intent(id)
 
     async def shut_down(self, id: str, live: Live, timeout: int) -> None:
-        """Asks a container to end, and again now and then: an init that has just begun does not hear it."""
+        """Asks a container to end. NodeError when it has not within `timeout` seconds; a negative one never ends."""
         await self._thaw(id, live)
         with trio.move_on_after(timeout if timeout >= 0 else float("inf")):
-            while True:
-                live.running.shut_down()
-                with trio.move_on_after(_ASK_AGAIN):
-                    await live.ended.wait()
-                    return
+            await live.running.shut_down()
+            await live.ended.wait()
+            return
         raise NodeError("shutting down the container failed")
 
     async def _ended(self, id: str, live: Live) -> None:

@@ -4,6 +4,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
+from datetime import datetime
 from typing import Any
 
 import pytest
@@ -102,6 +103,19 @@ def test_containers_come_back_in_order_with_their_delays(server: Daemon, contain
     assert used == sorted(used)
     assert seconds(used[1]) - seconds(used[0]) >= 1
     assert status(server, "never") == status(server, "stopped") == status(server, "frozen") == "Stopped"
+
+
+def test_no_container_starts_with_the_daemon_while_the_host_ends(server: Daemon, containers: Any) -> None:
+    containers("first", autostart="true", priority="1", delay="3", host_shutdown_timeout="5")
+    containers("second", autostart="true")
+    end(server, "PWR")
+    server.start().wait_ready_without_quorum()  # It is ready only when all have started.
+    within(10, "the first one runs", lambda: status(server, "first") == "Running")
+    hang(server, "first")
+    end(server, "PWR")
+    ended = time.time()
+    server.start().wait_ready()
+    assert datetime.fromisoformat(server.get("/1.0/containers/second")["last_used_at"]).timestamp() > ended
 
 
 def test_a_container_that_cannot_start_holds_nothing_up(server: Daemon, containers: Any) -> None:

@@ -127,8 +127,8 @@ async def test_a_clean_shutdown_ends_it(runtime: RuntimeHost) -> None:
     running = await runtime.start(runtime.configure())
     assert (await runtime.run("c1", "true"))[0] == 0
     await within(10, lambda: bool(int(status_of(running.init.pid)["SigCgt"], 16) & 1 << (signal.SIGPWR - 1)))
-    running.shut_down()
     with trio.fail_after(10):
+        await running.shut_down()
         assert await running.ended() == "stop"
 
 
