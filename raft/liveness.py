@@ -52,7 +52,7 @@ class Liveness:
             told = {
                 member: self._table[member] + elapsed if member in self._table else ages[member] for member in members
             }
-            if leader is not None:
+            if leader is not None and leader in members:  # it may have joined while this one was away
                 told[leader] = ages[leader]
             ages = told if leader is not None else {member: min(ages[member], told[member]) for member in members}
         ages[self.own] = 0.0

@@ -1,21 +1,23 @@
 """A member that comes back to a cluster whose leader has joined while it was away."""
 
 from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 from tests.cluster.conftest import PREFIX
 from tests.cluster.test_votes import voters
-from tests.harness.daemons import Cluster, within
+from tests.harness.daemons import Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
+_NUMBERS = count()
 
 
 @pytest.fixture
-def four(directory: Path, again: bool) -> Iterator[Cluster]:
+def four(directory: Path) -> Iterator[Cluster]:
     """Three members, and a server that will join them."""
-    made = Cluster(directory / ("again" if again else "new"), 4, PREFIX + "u")
+    made = Cluster(directory / f"u{next(_NUMBERS)}", 4, PREFIX + "u")
     try:
         made.start()[1].found()
         made.join(made[2])
@@ -23,6 +25,17 @@ def four(directory: Path, again: bool) -> Iterator[Cluster]:
         yield made
     finally:
         made.stop()
+
+
+def let_lead(four: Cluster, new: Daemon) -> None:
+    """While the third member is away the fourth joins and comes to lead, and a profile is made."""
+    first = four[1]
+    four.join(new)
+    within(30, "the new one votes in its place", lambda: sorted(voters(first)) == ["m1", "m2", "m4"])
+    while (leader := four.leader()) is not new:
+        leader.end()
+        leader.start().wait_ready()
+    first.post("/1.0/profiles", {"name": "meanwhile"})
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["new", "again"])
@@ -36,11 +49,21 @@ def test_a_member_follows_a_leader_that_has_joined_while_it_was_away(four: Clust
         within(15, "the other has left", lambda: not new.get("/1.0/cluster")["enabled"])
     within(15, "all three vote", lambda: len(voters(first)) == 3)
     away.end()
-    four.join(new)
-    within(30, "the new one votes in its place", lambda: sorted(voters(first)) == ["m1", "m2", "m4"])
-    while (leader := four.leader()) is not new:
-        leader.end()
-        leader.start().wait_ready()
-    first.post("/1.0/profiles", {"name": "meanwhile"})
+    let_lead(four, new)
     away.start().wait_ready_without_quorum()
     within(20, "it catches up", lambda: "/1.0/profiles/meanwhile" in away.get("/1.0/profiles"))
+
+
+def test_a_member_goes_on_while_an_unknown_leader_sends_it_a_snapshot(four: Cluster) -> None:
+    """For some seconds it has a leader that is none of its members."""
+    first, away, new = four[1], four[3], four[4]
+    within(15, "all three vote", lambda: len(voters(first)) == 3)
+    away.end()
+    for number in range(200):
+        first.post("/1.0/profiles", {"name": f"p{number}", "config": {"user.ballast": "x" * 100_000}})
+    let_lead(four, new)
+    four.switch.narrow(3, 20_000)
+    process = away.start().wait_ready_without_quorum().process
+    assert process is not None
+    within(60, "it catches up", lambda: process.poll() is not None or away.get("/1.0/profiles/meanwhile"))
+    assert process.poll() is None

@@ -21,3 +21,10 @@ def test_while_nobody_leads_what_the_last_leader_told_counts() -> None:
     liveness.take({"ages": {1: 0.0, 2: 0.5, 3: 0.0}}, 100.0)
     for leader in (1, None):
         assert liveness.ages({1, 2, 3}, 101.0, leader) == {1: 1.0, 2: 1.5, 3: 0.0}
+
+
+def test_the_leader_may_be_none_of_the_members_that_are_known() -> None:
+    """It has joined while this one was away."""
+    liveness = Liveness(3, 0.0, clock=lambda: 0.0)
+    liveness.take({"ages": {1: 0.0, 3: 0.0, 4: 0.0}}, 100.0)
+    assert liveness.ages({1, 3}, 101.0, 4) == {1: 1.0, 3: 0.0}
