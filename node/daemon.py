@@ -275,7 +275,6 @@ def _followers(parts: Parts) -> tuple[Follower, ...]:
         parts.history.tend,
         parts.departure.heed_removal,
         parts.cluster.end_removals,
-        parts.cluster.newcomers.ask_when_wanted,
         partial(voters.keep, node, parts.cluster),
         partial(upgrade.keep, node),
         health.watch_clocks,

@@ -7,7 +7,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Collection
 
-from lxdnode.raft import membership, segments, snapshot
+from lxdnode.raft import segments, snapshot
 from lxdnode.raft.archive import Archive
 from lxdnode.raft.changes import Change, Recent, Reset
 from lxdnode.raft.core import Core, Message
@@ -31,7 +31,6 @@ LATE = 0.2  # a step so much behind its time forgives the others the same delay
 GRACE = 1.0  # after its start a member waits so long for links before it says that there is no majority
 IDLE_COMMIT = 1.0  # a commit index that nothing else carries to the disk is written after so long
 DISK_RETRY = 1.0
-
 UNCOMMITTED = 256, SEGMENT_LIMIT // 2  # entries, and their bytes, that a leader appends and no majority has yet
 
 RAFT_MESSAGES = ("append_entries", "next_node_idx", "request_vote", "response_vote", "stale")
@@ -91,7 +90,7 @@ class Driver:
         self.disk_full = False
         self.missing: tuple[int, ...] = ()
         self._outbox: list[tuple[int, Message]] = []
-        self.removals = Removals(self.journal, off)
+        self.removals = Removals(self.journal, self.state, off)
         self._members, self._unopposed = self.journal.members, self.journal.unopposed
         self._started = self._now = self._due = self._synced_at = now
         self._syncing: Batch | None = FOUND
@@ -128,6 +127,9 @@ class Driver:
         if self.halt.is_on and self.core.is_leader:
             self.core.resign()  # one that applies must lead: changes of members and the state for others hang on it
         self._configure()
+        if self.removals.renew(self.state):
+            for member in self.connected:
+                self._greet(member)
         self._propose(now)
         self.reads.step(now)
         if self.core.is_leader:
@@ -183,7 +185,7 @@ class Driver:
             "snapshot_ok": lambda member, message: self.snapshots.sender.on_answer(self._now, member, message),
             "snapshot_damaged": lambda member, message: self.snapshots.on_damaged(member, message["index"]),
             "removed": lambda member, message: self._on_removed(member),
-            "gone": lambda member, message: self.removals.hear(member, message["members"]),
+            "gone": self.removals.hear,
         }
 
     def _handle_forwarded(self, member: int, message: Message) -> None:
@@ -265,10 +267,14 @@ class Driver:
         unread = [(one, message) for one, message in self.inbox if (one, message["type"]) != (member, "barrier")]
         self.inbox = deque(unread)
         self.missing = self._find_missing()
-        if up and not self.removals.tell(self.state, member):
-            self._post(member, {"type": "gone", "members": membership.removed(self.state)})
-        elif not up:
+        if up:
+            self._greet(member)
+        else:
             self._outbox = [(to, message) for to, message in self._outbox if to != member]
+
+    def _greet(self, member: int) -> None:
+        if not self.removals.tell(self.state, member):
+            self._post(member, self.removals.greeting)
 
     # Apply.
 
@@ -284,9 +290,6 @@ class Driver:
         self.archive.add(index, command, applied.replaced, applied.at)
         self._tell(Change(index, applied.keys, applied.events, applied.at))
         self.snapshots.count(len(command))
-        if unpacked.members is not None:
-            for member in self.connected:
-                self.removals.tell(self.state, member)
         return True
 
     def _tell(self, change: Change) -> None:

@@ -4,7 +4,7 @@ Owns the trio side of the driver: when it steps, who waits for it, and the threa
 
 import random
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import ClassVar, Self
@@ -77,6 +77,7 @@ class Log:
             raise
         self.identity = self._driver.identity
         self.doubts = self._driver.removals.doubts  # whether others say that a member was removed
+        self.vouched = self._driver.removals.vouched  # whose key it is, as others say
         self._told = self._driver.journal.members.all
         self.past = Past(self._disk, self._driver.archive, self._workers[1], self._step_soon)
         self._transport = Transport(self.identity, dial, self._receive, self._link, self._on_newer_epoch)
@@ -194,9 +195,14 @@ class Log:
 
     async def news(self, index: int) -> bool:
         """Return when something behind `index` was applied here; False: this log has ended, nothing more comes."""
-        while self.state.index <= index and not self._closed:
-            await self._advanced.wait()
+        await self.until(lambda: self.state.index > index)
         return not self._closed
+
+    async def until(self, condition: Callable[[], bool]) -> bool:
+        """Return when a condition holds, which is asked after each step; False: this log has ended before."""
+        while not condition() and not self._closed:
+            await self._advanced.wait()
+        return condition()
 
     @property
     def is_removed(self) -> bool:
@@ -207,12 +213,6 @@ class Log:
     def is_superseded(self) -> bool:
         """Whether the cluster was recovered without this member."""
         return self._driver.halt.superseded
-
-    async def removal(self) -> bool:
-        """Return when the others said that this is no member any more; False: this log has ended."""
-        while not self._driver.halt.removed and not self._closed:
-            await self._advanced.wait()
-        return self._driver.halt.removed
 
     def changes_since(self, index: int) -> tuple[Change, ...] | None:
         """The changes behind `index` that are still in memory; None when some are not."""
@@ -358,8 +358,8 @@ class Log:
         if driver.halt.superseded:
             self._transport.close()  # with its votes and acknowledgements the others could go on in the old epoch
         told = self._told if driver.guard.is_behind_its_loss else frozenset[int]()
-        out = driver.halt.removed or driver.halt.superseded
-        neighbours = frozenset() if out else membership.neighbours(driver.journal.members, self.identity.member, told)
+        wanted = membership.neighbours(driver.journal.members, self.identity.member, told, driver.missing)
+        neighbours = frozenset() if driver.halt.removed or driver.halt.superseded else wanted
         if self._nursery is not None and neighbours != self._dialled:
             self._dialled = neighbours
             self._transport.dial_to(neighbours, self._nursery)

@@ -16,20 +16,22 @@ VOTING = ("member", "leaving")
 
 
 class Member(msgspec.Struct, frozen=True):
-    """What raft reads of a member document: msgpack with `phase` and `voter`; the other fields are the node's."""
+    """What raft reads of a member document: msgpack with `phase` and `voter`, and a `fingerprint` that is only passed
+    on. The other fields are the node's."""
 
     phase: str = "member"
     voter: bool = False
+    fingerprint: str = ""
 
 
 _decoder = msgspec.msgpack.Decoder(Member)
 
 
-def neighbours(members: Members, own: int, told: frozenset[int] = frozenset()) -> frozenset[int]:
-    """Whom a member keeps links to: who has no vote needs them to those that can lead only. A copy that begins anew
-    does not know who that is: it stays with whom it was `told` of, since the configurations of its past may lack who
-    leads now."""
-    among_learners = own not in members.voters and bool(members.voters)
+def neighbours(members: Members, own: int, told: frozenset[int], missing: Collection[int]) -> frozenset[int]:
+    """Whom a member keeps links to: who has no vote needs them to those that can lead only, unless all of them are
+    `missing`: the others may know who has replaced them. A copy that begins anew stays with whom it was `told` of,
+    since the configurations of its past may lack who leads now."""
+    among_learners = own not in members.voters and len(missing) < len(members.voters)
     return told | (frozenset(members.voters) if among_learners else members.all)
 
 
@@ -47,6 +49,11 @@ def is_removed(state: State, member: int) -> bool:
 def removed(state: State) -> tuple[int, ...]:
     """The numbers of all that were taken out."""
     return tuple(number for number, member in members_in(state).items() if member.phase == "removed")
+
+
+def keys(state: State) -> dict[str, int]:
+    """The numbers of those that were not, by their fingerprints."""
+    return {member.fingerprint: number for number, member in members_in(state).items() if member.phase != "removed"}
 
 
 def configuration(state: State) -> Members:

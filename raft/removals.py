@@ -1,12 +1,13 @@
-"""Who is no member any more: who is told so, and who is not believed because others say it.
+"""Who has left and who has come, as members tell each other before their logs agree.
 
-A member that was away does not know who was removed meanwhile, and that one may be the first whom it meets
-(raft/DESIGN.md, "A member that was away"). Refuses to change the configuration, which the log does."""
+A member that was away knows neither. One that was removed may be the first whom it meets, and one that has joined may
+lead (raft/DESIGN.md, "A member that was away"). Refuses to change the configuration, which the log does."""
 
 from collections.abc import Collection
 from math import inf
 
 from lxdnode.raft import membership
+from lxdnode.raft.core import Message
 from lxdnode.raft.journal import Journal
 from lxdnode.raft.state import State
 
@@ -20,16 +21,29 @@ _DECISIVE = frozenset(
 
 
 class Removals:
-    """`tell` and `farewells` are about those whose removal was applied here, all else about what others say."""
+    """`greeting`, `tell` and `farewells` are about what was applied here, all else about what others say."""
 
-    def __init__(self, journal: Journal, off: Collection[str] = ()) -> None:
+    def __init__(self, journal: Journal, state: State, off: Collection[str] = ()) -> None:
         self._journal = journal
+        self.greeting: Message = {}  # the first word on every link
+        self._revision = -1
+        self.renew(state)
         self._dismissed: set[int] = set()
         self._spoke: set[int] = set()
         self._said: dict[int, frozenset[int]] = {}  # by each member: who was removed
+        self._keys: dict[int, dict[str, int]] = {}  # by each member: `membership.keys`
         self._accused: frozenset[int] = frozenset()  # by anybody
         self._listened = 0.0  # seconds since the start
         self._is_open = self._is_credulous = "starts_hear_the_others" in off
+
+    def renew(self, state: State) -> bool:
+        """Brings the greeting up to the documents; whether it has changed."""
+        revision, before = state.group_revision(membership.TABLE, ""), self.greeting
+        if revision == self._revision:
+            return False
+        self._revision = revision
+        self.greeting = {"type": "gone", "members": membership.removed(state), "keys": membership.keys(state)}
+        return self.greeting != before
 
     def tell(self, state: State, member: int) -> bool:
         """Whether it was removed, which it is told then. By what was applied, and thus committed: who is told gives up
@@ -45,9 +59,9 @@ class Removals:
         dismissed, self._dismissed = self._dismissed, set()
         return dismissed
 
-    def hear(self, member: int, gone: Collection[int]) -> None:
-        """A member says who was removed, as far as it knows."""
-        self._said[member] = frozenset(gone)
+    def hear(self, member: int, greeting: Message) -> None:
+        """A member says who was removed and who is there, as far as it knows. Older versions tell no keys."""
+        self._said[member], self._keys[member] = frozenset(greeting["members"]), greeting.get("keys", {})
         self._accused |= self._said[member]
 
     def doubts(self, member: int) -> bool:
@@ -56,6 +70,15 @@ class Removals:
         if member not in self._accused or self._is_credulous:
             return False
         return any(member in gone and one in self._journal.members for one, gone in self._said.items())
+
+    def vouched(self, fingerprint: str) -> int:
+        """The number of the member whose key this is by the word of those that are known here; 0 for none. Nobody whom
+        another calls removed vouches, or is vouched for. Of two numbers it is the newer: a server may join again."""
+        if not self._is_open:  # the others may yet say that who vouches was removed
+            return 0
+        believed = (keys for one, keys in self._keys.items() if one in self._journal.members and not self.doubts(one))
+        numbers = (keys.get(fingerprint, 0) for keys in believed)
+        return max((number for number in numbers if not self.doubts(number)), default=0)
 
     def count(self, seconds: float) -> None:
         """So much time has passed since the last step."""

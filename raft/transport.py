@@ -245,7 +245,7 @@ class Transport:
         """The hellos; gives what came right behind the other one. A newer epoch ends this one, so that only a member
         is believed to have one."""
         own = self._identity
-        hello = {"type": "hello", "cluster": own.cluster, "epoch": own.epoch, "member": own.member}
+        hello = {"type": "hello", "cluster": own.cluster, "epoch": own.epoch, "member": own.member, "to": member}
         frames = _Frames(stream, FRAME_LIMIT if is_member else HELLO_LIMIT)
         with trio.fail_after(CONNECT):
             await stream.send_all(encode(hello))
@@ -259,6 +259,8 @@ class Transport:
         for key, value in wanted.items():
             if theirs.get(key) != value:
                 raise HelloRefused(f"the other end says {key} {theirs.get(key)}, member {member} here has {value}")
+        if theirs.get("to", own.member) != own.member:  # it will hang up, and must not take the place of the link
+            raise HelloRefused(f"the other end takes this one for member {theirs['to']}")
         return frames, messages[1:]
 
     async def _run(self, link: _Link, member: int) -> None:

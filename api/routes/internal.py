@@ -8,7 +8,7 @@ from lxdnode.api.forward import forward
 from lxdnode.api.request import Call
 from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import route
-from lxdnode.node.cluster import newcomers, status
+from lxdnode.node.cluster import status
 from lxdnode.node.errors import Forbidden, NotFound, Unavailable
 from lxdnode.node.members.joiner import Joiner
 from lxdnode.node.wire.keypair import check
@@ -93,14 +93,6 @@ async def show_digest(call: Call) -> Response:
     """The index that this member has applied, and a checksum of all it holds there: the same on every member."""
     state = call.node.log.state
     return sync({"index": state.index, "digest": await trio.to_thread.run_sync(state.digest)})
-
-
-@route("GET", newcomers.PATH)
-async def show_keys(call: Call) -> Response:
-    """The keys of the members as this one knows them, for one that was away; only members may ask."""
-    if call.caller.member is None:
-        raise Forbidden()
-    return sync(newcomers.keys_in(call.node.store.view()))
 
 
 @route("POST", "/internal/cluster/refetch", guest=True)

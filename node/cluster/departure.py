@@ -42,7 +42,7 @@ class Departure:
         """Leaves the cluster once the others say that this is no member any more: whoever removed it may have died
         before it could ask for that. A member that holds what nobody else has stays as it is: its containers may have
         been made anew elsewhere, so somebody has to look before they start."""
-        if not await own.removal():
+        if not await own.until(lambda: own.is_removed):
             return
         if kept := self._held():
             logger.error(self._node.store.excluded, kept=kept)

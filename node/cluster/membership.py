@@ -13,7 +13,6 @@ import trio
 from lxdnode.node.cluster import remains
 from lxdnode.node.cluster.accept import Accepted, check_certificate, check_entities, check_same, neighbours
 from lxdnode.node.cluster.join import Join, JoinRequest
-from lxdnode.node.cluster.newcomers import Newcomers
 from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.refetch import Refetching
 from lxdnode.node.cluster.sessions import Sessions
@@ -56,7 +55,6 @@ class Membership:
         self, node: Node, sessions: Sessions, configuration: Configuration, endpoints: Endpoints, nouns: Nouns
     ) -> None:
         self._node = node
-        self.newcomers = Newcomers(node)
         self._sessions = sessions
         self._configuration = configuration
         self._endpoints = endpoints
@@ -346,8 +344,8 @@ class Membership:
         trust = self._node.trust
         if peer.fingerprint and (number := trust.member_of(peer.fingerprint)):
             await self._node.log.serve(stream, number)
-        elif peer.fingerprint and (number := self.newcomers.number_of(peer.fingerprint)):
-            disowned = partial(self.newcomers.until_disowned, peer.fingerprint, number)
+        elif peer.fingerprint and (number := trust.newcomer_of(peer.fingerprint)):
+            disowned = partial(trust.until_disowned, peer.fingerprint, number)
             await unless(partial(self._node.log.serve, stream, number), disowned)  # It may be a former one, too.
         elif peer.fingerprint and (number := trust.former_member_of(peer.fingerprint)):
             await self._node.log.dismiss(stream, number)

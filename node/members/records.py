@@ -11,7 +11,7 @@ STANDALONE = "none"
 
 
 class Member(Record, frozen=True):
-    """`(members, "", NUMBER)`. Raft reads `number`, `phase` and `voter` (raft/membership.py); the rest is the node's.
+    """`(members, "", NUMBER)`. Raft reads `phase`, `voter` and `fingerprint` (raft/membership.py).
 
     `address` is host:port or "" when the member serves no network. `certificate` is the PEM of its own key, which it
     shows as a client; `next_fingerprint` is that of one that it is about to take, "" for none. `incarnation` is raised

@@ -174,6 +174,21 @@ class Trust:
                 return 0 if self._store.log.doubts(member.number) else member.number
         return 0
 
+    def newcomer_of(self, fingerprint: str) -> int:
+        """The number of a member that has joined while this one was away, as others say; 0 for any other key, and while
+        there is a leader. It opens a stream of Raft and nothing else: only the leader sends the documents."""
+        log = self._store.log
+        number = log.vouched(fingerprint) if log.status().leader is None else 0
+        return number if self._store.view().get(MEMBERS, str(number)) is None else 0
+
+    async def until_disowned(self, fingerprint: str, number: int) -> None:
+        """Returns when nobody says any more that a key is that newcomer's, unless the documents have come to say it.
+        Who said it may have been removed, and nobody would ever call a number removed that it has made up."""
+        log = self._store.log
+        await log.until(lambda: self.member_of(fingerprint) == number or log.vouched(fingerprint) != number)
+        if self.member_of(fingerprint) == number:
+            await trio.sleep_forever()
+
     def former_member_of(self, fingerprint: str) -> int:
         """The last number of the removed member that owned a key; 0 for any other."""
         removed = (member for _id, member in self._store.view().all(MEMBERS) if member.phase == "removed")

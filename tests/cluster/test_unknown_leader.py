@@ -54,6 +54,17 @@ def test_a_member_follows_a_leader_that_has_joined_while_it_was_away(four: Clust
     within(20, "it catches up", lambda: "/1.0/profiles/meanwhile" in away.get("/1.0/profiles"))
 
 
+def test_a_member_follows_an_unknown_leader_though_those_that_it_knows_have_moved(four: Cluster) -> None:
+    first, away, new = four[1], four[3], four[4]
+    within(15, "all three vote", lambda: len(voters(first)) == 3)
+    away.end()
+    let_lead(four, new)
+    for member in (first, four[2]):
+        member.patch("/1.0", {"config": {"core.https_address": member.address.replace(":8443", ":8444")}})
+    away.start().wait_ready_without_quorum()
+    within(20, "it catches up", lambda: "/1.0/profiles/meanwhile" in away.get("/1.0/profiles"))
+
+
 def test_a_member_goes_on_while_an_unknown_leader_sends_it_a_snapshot(four: Cluster) -> None:
     """For some seconds it has a leader that is none of its members."""
     first, away, new = four[1], four[3], four[4]

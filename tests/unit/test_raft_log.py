@@ -241,7 +241,7 @@ async def test_one_that_was_removed_while_it_was_away_is_told_when_it_dials(clus
         async with trio.open_nursery() as nursery:
             nursery.start_soon(log.dismiss, ours, 2)
             nursery.start_soon(removed.serve, theirs, 1)
-            assert await removed.removal()
+            assert await removed.until(lambda: removed.is_removed)
     assert not log.status().connected, "nothing that it says is heard"
 
 

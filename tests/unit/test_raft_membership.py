@@ -248,8 +248,7 @@ def test_joins_and_removals_under_faults(seed: int) -> None:
             elif number == leader.number and not voter:
                 leader.running.election.hand_over(world.now, leader.running.connected)
             else:
-                put = member_put(number, voter=voter, phase=phase)
-                world.propose(leader.number, transaction(leader.running.state, leader.number, writes=(put,)))
+                put_member(leader, number, phase, voter)  # by its revision: a late one would take the removal back
         world.after(0.3, change)
 
     world.after(1.0, change)

@@ -2,13 +2,19 @@
 
 from collections.abc import Collection
 
+import msgspec
 import pytest
 
+from lxdnode.raft import membership
+from lxdnode.raft.removals import ALONE
 from lxdnode.raft.transaction import Members, Put, decode, encode, pack
 from tests.harness.changes import member_put, transaction
 from tests.harness.lone import Lone, entry
 from tests.harness.simulation import Broken, World
 from tests.harness.turnover import commit_member
+
+Word = tuple[list[int], dict[str, int]]
+"""Of a member: who was removed, and the keys of the others."""
 
 
 def _a_removal_that_is_taken_back(off: Collection[str] = ()) -> None:
@@ -189,3 +195,47 @@ def test_who_has_just_started_knows_of_a_removal_at_the_end_of_a_long_journal() 
     lone = _knows_of_a_removal(behind=3000)
     lone.start()
     assert _first_word(lone) == [(4,)]
+
+
+@pytest.mark.parametrize(
+    ("second", "third", "wanted"),
+    [
+        (([], {"key": 4}), ([], {}), 4),
+        (([], {"key": 4}), ([], {"key": 5}), 5),
+        (([3], {}), ([], {"key": 5}), 0),
+        (([3], {"key": 4}), ([2], {"key": 5}), 0),
+        (([4], {}), ([], {"key": 4}), 0),
+    ],
+    ids=["one-was-away-too", "joined-again", "by-a-removed-one", "each-accuses-the-other", "removed-again"],
+)
+def test_whose_word_on_a_key_counts(second: Word, third: Word, wanted: int) -> None:
+    lone = Lone()
+    for member, (gone, keys) in {2: second, 3: third, 9: ([], {"key": 10})}.items():
+        lone.hear(member, "gone", members=gone, keys=keys)
+    assert lone.driver.removals.vouched("key") == wanted
+
+
+def test_nobody_names_a_key_before_the_others_have_had_time_to_call_it_removed() -> None:
+    """It would write under a number that it has made up."""
+    lone = Lone()
+    lone.driver.removals._listened = 0  # it has just started
+    lone.hear(2, "gone", members=[3], keys={"key": 99})
+    assert lone.driver.removals.vouched("key") == 0
+    lone.wait(ALONE)
+    lone.hear(2, "ping")
+    assert lone.driver.removals.vouched("key") == 99
+
+
+def test_the_keys_are_told_again_when_somebody_joins() -> None:
+    lone = Lone()
+    lone.lead()
+    joiner = Put(membership.TABLE, "", "4", msgspec.msgpack.encode({"phase": "joining", "fingerprint": "new"}))
+    lone.propose(change=transaction(lone.driver.state, 1, writes=(joiner,)))
+    lone.answer_all()
+    assert lone.sent("gone", to=2)[-1]["keys"]["new"] == 4
+
+
+def test_who_has_no_vote_and_reaches_no_voter_dials_the_others() -> None:
+    members = Members((1, 2, 3), (4, 5))
+    assert 5 not in membership.neighbours(members, 4, frozenset(), missing=(1, 2))
+    assert 5 in membership.neighbours(members, 4, frozenset(), missing=(1, 2, 3))

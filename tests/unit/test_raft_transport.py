@@ -269,3 +269,15 @@ async def test_a_hello_that_cannot_be_read_ends_its_stream_and_nothing_else(valu
     await theirs.send_all(len(hello).to_bytes(4) + hello)
     with pytest.raises(BROKEN):
         await Side(1).transport.dismiss(ours, 2, {"type": "removed"})
+
+
+async def test_a_stream_that_is_meant_for_a_former_number_does_not_end_the_link(nursery: trio.Nursery) -> None:
+    """Who was away dials a member that has left and joined again by the number that it had."""
+    one, other = Side(1), Side(2)
+    await _connect(nursery, one, other, _pair())
+    mine, theirs = _pair()
+    await theirs.send_all(encode({"type": "hello", "cluster": "c", "epoch": 1, "member": 2, "to": 7}))
+    with pytest.raises(HelloRefused, match="member 7"), trio.fail_after(1):
+        await one.transport.serve(mine, 2)
+    assert one.links == [(2, True)]
+    nursery.cancel_scope.cancel()
