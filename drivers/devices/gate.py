@@ -15,12 +15,16 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import openvswitch
 from lxdnode.drivers.runtime.configure import Configuration, Nic
 
+_LINE = 32
+"""Bytes that hold a pid, which is written at once."""
+
 
 @asynccontextmanager
 async def attended(configuration: Configuration) -> AsyncIterator[None]:
-    """Guards each pair that liblxc makes for a start in the block. DriverError with the reason when that fails: the
-    start has failed then, as it does without this block, and liblxc has removed the pair."""
-    pairs = [part for part in configuration.parts if isinstance(part, Nic) and part.type == "veth"]
+    """Guards each pair that liblxc makes for a start in the block, or puts the host's interface in its place.
+    DriverError with the reason when that fails: the start has failed then, as it does without this block, and liblxc
+    has removed the pair."""
+    pairs = [part for part in configuration.parts if isinstance(part, Nic) and part.starts_as_pair]
     failures: list[Exception] = []  # The first is the cause.
 
     async def attend(made: FileIO, guarded: FileIO) -> None:
@@ -46,12 +50,13 @@ async def _admit_all(pairs: Iterable[Nic], made: FileIO, guarded: FileIO) -> Non
     """liblxc makes them in the order of its configuration."""
     for nic in pairs:
         await trio.lowlevel.wait_readable(made)
-        made.read(1)
-        await trio.to_thread.run_sync(_admit, nic, guarded)
+        await trio.to_thread.run_sync(_admit, nic, made.read(_LINE), guarded)
 
 
-def _admit(nic: Nic, guarded: FileIO) -> None:
-    if nic.filtered:
+def _admit(nic: Nic, init: bytes, guarded: FileIO) -> None:
+    if nic.type == "phys":
+        links.exchange(nic, int(init))
+    elif nic.filtered:
         links.rejoin(nic)  # Guards it too. liblxc has made it a port like any other.
     else:
         links.guard(nic)

@@ -47,7 +47,7 @@ def _start(plug: Plug) -> list[Part]:
     if hwaddr := plug.entry.get("hwaddr"):
         cards.address(interface, complete(hwaddr, netlink.own_interfaces()[interface].hwaddr))
     name, mtu = plug.entry.get("name") or plug.volatile["name"], plug.entry.get("mtu", "")
-    nic = Nic(name, "", interface, "", mtu, "phys", links.describe(interface)[0], names=links.further_names(interface))
+    nic = links.describe(plug, Nic(name, "", interface, "", mtu, "phys"), is_card=True)
     return [nic, *(part for node in find_nodes(_INTERFACES / interface) for part in of_host(plug, node))]
 
 

@@ -12,14 +12,16 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from pyroute2 import IPRoute, NetlinkError
 
 from lxdnode.drivers.command import run
-from lxdnode.drivers.devices import returned
+from lxdnode.drivers.devices import lending, returned
+from lxdnode.drivers.devices.device import Plug
 from lxdnode.drivers.errors import DriverError, explain
 from lxdnode.drivers.network import openvswitch, ports
 from lxdnode.drivers.runtime import netlink
-from lxdnode.drivers.runtime.configure import Nic, Own
+from lxdnode.drivers.runtime.configure import LENT, Nic, Own
 from lxdnode.drivers.runtime.netlink import WHOLE, Interface, Kernel, network_namespace
 
 _POLICER = "49152"
@@ -180,6 +182,20 @@ def _move_in(kernel: Any, nic: Nic, pid: int) -> None:
         raise
 
 
+def exchange(nic: Nic, pid: int) -> None:
+    """Puts the host's interface in the place of the pair that liblxc has made for it, in a container that starts with
+    init `pid`. liblxc finds it by the name of that pair's end, and sets it up. DriverError, OSError."""
+    peer = netlink.own_interfaces()[nic.host_name].peer
+    with network_namespace(f"/proc/{pid}/ns/net"):
+        name = socket.if_indextoname(peer)
+    remove(nic.host_name)
+    try:
+        with _kernel() as kernel:
+            _move_in(kernel, msgspec.structs.replace(nic, name=name), pid)
+    except NetlinkError as error:
+        raise DriverError(f"Interface {nic.name} cannot be added: {error.args[-1]}") from None
+
+
 _MAKERS = {"veth": _make_pair, "macvlan": _make_macvlan, "phys": _move_in}
 
 
@@ -193,59 +209,48 @@ def detach(nic: Nic, namespace: str) -> None:
                     kernel.link("del", index=socket.if_nametoindex(nic.host_name))
             _forget_port(nic)
             return
-        with open("/proc/thread-self/ns/net") as home, _inside(namespace) as inside:
-            if nic.type == "macvlan":
+        if nic.type == "phys":
+            nic = nic if nic.token else _guess_inside(nic, namespace)
+            lending.take_back(nic, namespace)
+        else:
+            with _inside(namespace) as inside:
                 for index in inside.link_lookup(ifname=nic.name):
                     inside.link("del", index=index)
-                return
-            for index in _find_own(inside, nic, inside.get_netnsid(fd=home.fileno())["nsid"]):
-                _remove_names(nic, index)  # With one that the host has too it would not go there.
-                inside.link("set", index=index, state="down")
-                inside.link("set", index=index, ifname=nic.link, net_ns_fd=home.fileno())
-    except (NetlinkError, FileNotFoundError) as error:
+    except (NetlinkError, OSError) as error:
         raise DriverError(f"Interface {nic.name} cannot be removed: {error.args[-1]}") from None
     restore(nic)
 
 
 def restore(nic: Nic) -> None:
-    """Gives an interface of the host its own name, MAC address and MTU again, whoever brought it back from a container:
-    liblxc leaves it the container's address, and the kernel its name as well. Nothing for other interfaces, and when it
-    is not there. DriverError."""
-    if nic.type == "phys" and nic.identity:
-        _remove_false(nic)
-    if nic.before is None and nic.names is None:
-        _forget_port(nic)
-        return
+    """Makes an interface of the host what it was before a container had it, if it is back. DriverError."""
+    _forget_port(nic)
+    if nic.type == "phys":
+        lending.restore(nic if nic.token else _guess_on_host(nic))
+
+
+def _guess_on_host(nic: Nic) -> Nic:
+    """A nic with the token that it lacks, if its interface is back. Removes what liblxc has brought in its place."""
     try:
         with _kernel() as kernel:
-            for link in kernel.get_links(ext_mask=WHOLE):
-                if _identity(link) == nic.identity and returned.is_known(link, nic):
-                    _remove_names(nic, link["index"])
-                    if nic.before:
-                        _reset(kernel, link, nic.link, nic.before)
-    except NetlinkError as error:
-        raise DriverError(f"Interface {nic.link} is not as it was before {nic.name}: {error.args[-1]}") from None
-
-
-def _remove_names(nic: Nic, index: int) -> None:
-    """Those that root inside has added: they take names from the host, and many hide all later interfaces from its
-    programs. The kernel leaves them to an interface wherever it goes."""
-    if nic.names is not None:
-        with suppress(OSError):  # Root inside was first.
-            netlink.remove_names(index, nic.names)
-
-
-def _remove_false(nic: Nic) -> None:
-    """liblxc brings back whatever has the number of the host's interface, and gives it that one's name. Root inside may
-    have made it, to hear what the host says there. One of another kind is not the host's, unless that kind never
-    leaves the network in which it was made."""
-    try:
-        with _kernel() as kernel:
-            for link in (link for link in kernel.get_links(ext_mask=WHOLE) if returned.is_meant(link, nic)):
-                if (kind := _kind(link)) not in (None, "bridge", "bond") and not nic.identity.startswith(f"{kind} "):
+            for link in list(kernel.get_links(ext_mask=WHOLE)):
+                if returned.is_own(link, nic):
+                    nic = msgspec.structs.replace(nic, token=lending.token(socket.if_indextoname(link["index"])))
+                elif nic.identity and returned.is_false(link, nic):
                     kernel.link("del", index=link["index"])
     except NetlinkError as error:
         raise DriverError(f"A false interface {nic.link} cannot be removed: {error.args[-1]}") from None
+    return nic
+
+
+def _guess_inside(nic: Nic, namespace: str) -> Nic:
+    """The same if it is in a container's network. DriverError when another one there is like it."""
+    with open("/proc/thread-self/ns/net") as home, _inside(namespace) as inside:
+        host = inside.get_netnsid(fd=home.fileno())["nsid"]
+        joined = (link for link in inside.get_links(ext_mask=WHOLE) if _is_joined(link, host))
+        found = [link["index"] for link in joined if returned.identity(link) == nic.identity]
+        if len(found) > 1:
+            raise DriverError(f"Interface {nic.link} stays in the container: another one there cannot be told from it")
+        return msgspec.structs.replace(nic, token=lending.token(socket.if_indextoname(found[0]))) if found else nic
 
 
 def _forget_port(nic: Nic) -> None:
@@ -254,50 +259,13 @@ def _forget_port(nic: Nic) -> None:
         openvswitch.remove_port(nic.link, nic.host_name)
 
 
-def _reset(kernel: Any, link: Any, name: str, before: Own) -> None:
-    wanted = {"ifname": name, "address": before.hwaddr, "mtu": before.mtu}
-    changed = {key: value for key, value in wanted.items() if link.get_attr(f"IFLA_{key.upper()}") != value}
-    if changed:
-        kernel.link("set", index=link["index"], state="down")
-        kernel.link("set", index=link["index"], **changed)
-    kernel.link("set", index=link["index"], state="up" if before.is_up else "down")
-
-
-def describe(interface: str) -> tuple[str, Own]:
-    """The identity of an interface of the host, and how it is. The former tells it from those that root inside a
-    container can make, whatever their names."""
+def describe(plug: Plug, nic: Nic, *, is_card: bool) -> Nic:
+    """A nic that is the host's `link` itself, with how that is now. `is_card`: `cards.py` has noted address and MTU."""
     with _kernel() as kernel:
-        (link,) = kernel.get_links(socket.if_nametoindex(interface))
-        hwaddr, mtu = link.get_attr("IFLA_ADDRESS"), link.get_attr("IFLA_MTU")
-        return _identity(link), Own(hwaddr, mtu, link["state"] == "up")
-
-
-def further_names(interface: str) -> tuple[bytes, ...]:
-    """What else an interface of the host is called."""
-    return tuple(netlink.further_names(socket.if_nametoindex(interface)))
-
-
-def _kind(link: Any) -> Any:
-    """Such as `veth`; None for hardware."""
-    return link.get_attr("IFLA_LINKINFO") and link.get_attr("IFLA_LINKINFO").get_attr("IFLA_INFO_KIND")
-
-
-def _identity(link: Any) -> str:
-    # Functions of some cards have no address for good, but a place on their bus.
-    place = link.get_attr("IFLA_PERM_ADDRESS") or link.get_attr("IFLA_PARENT_DEV_NAME")
-    return f"{_kind(link)} {place} {link.get_attr('IFLA_LINK')}"
-
-
-def _find_own(inside: Any, nic: Nic, host: int) -> list[int]:
-    """The interface of the host in a container's network, if it is still there; `host` is the number that the host's
-    network has for the container's. DriverError when another one is like it: the host would take in what root inside
-    has made, and trust it by its name."""
-    found = [
-        link for link in inside.get_links(ext_mask=WHOLE) if _identity(link) == nic.identity and _is_joined(link, host)
-    ]
-    if len(found) > 1:
-        raise DriverError(f"Interface {nic.link} stays in the container: another one there cannot be told from it")
-    return [link["index"] for link in found]
+        (link,) = kernel.get_links(socket.if_nametoindex(nic.link))
+    before = None if is_card else Own(link.get_attr("IFLA_ADDRESS"), link.get_attr("IFLA_MTU"), link["state"] == "up")
+    nic = msgspec.structs.replace(nic, identity=returned.identity(link), before=before)
+    return lending.prepare(nic, plug.keep(LENT, nic.link))
 
 
 def _is_joined(link: Any, network: int | None) -> bool:

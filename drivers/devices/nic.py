@@ -1,7 +1,6 @@
 """Network interfaces of containers (spec/config-keys.md 6, "nic")."""
 
 import secrets
-import socket
 from typing import Literal
 
 import msgspec
@@ -60,7 +59,6 @@ def _start(plug: Plug) -> list[Part]:
     hwaddr = nic.get("hwaddr") or plug.volatile.get("hwaddr", "")
     if kind == "sriov":
         parent, hwaddr = _take_function(plug, nic, parent, hwaddr), ""
-    identity, before = links.describe(parent) if _LXC_TYPES[kind] == "phys" else ("", None)
     part = Nic(
         name=nic.get("name") or plug.volatile["name"],
         host_name=nic.get("host_name") or f"veth{secrets.token_hex(4)}",
@@ -68,11 +66,9 @@ def _start(plug: Plug) -> list[Part]:
         hwaddr=hwaddr,
         mtu=nic.get("mtu", ""),
         type=_LXC_TYPES[kind],
-        identity=identity,
-        before=before if kind == "physical" else None,  # A function is given back by its note.
-        names=links.further_names(parent) if identity else None,
-        number=socket.if_nametoindex(parent) if identity else 0,
     )
+    if part.type == "phys":
+        return [links.describe(plug, part, is_card=kind == "sriov")]
     if kind == "bridged" and openvswitch.is_switch(parent):
         return [_on_switch(plug.name, nic, part)]
     if kind == "bridged" and int(nic.get("vlan") or 0):

@@ -26,9 +26,9 @@ def copy(source: str | os.PathLike[str], *, recursive: bool = False) -> int:
     return _call(_OPEN_TREE, _CWD, os.fsencode(source), flags)
 
 
-def in_memory() -> int:
-    """A detached mount of a new and empty tmpfs."""
-    context = _call(_FSOPEN, b"tmpfs", _CLOSE_ON_EXEC)
+def new(kind: str) -> int:
+    """A detached mount of a new file system that needs no source, such as `tmpfs`."""
+    context = _call(_FSOPEN, kind.encode(), _CLOSE_ON_EXEC)
     try:
         _call(_FSCONFIG, context, _CREATE, None, None, 0)
         return _call(_FSMOUNT, context, _CLOSE_ON_EXEC, 0)

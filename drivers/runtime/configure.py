@@ -5,6 +5,7 @@ refuses to know profiles, keys and devices: who starts a container has worked th
 
 import os
 import shlex
+import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -41,10 +42,18 @@ _DEVICES = (
 """Any node may be made; null, zero, full, random, urandom, tty, console, ptmx, pts, fuse and tun may be used. Without
 these rules a node that an image brings would be the host's device for whoever the node's mode lets in."""
 
-_GATE = '3<>{guarded} 4<{guarded} 3<&-; echo 1<>{made} && read -r port <&4 && test "$port" = {port} #'
-"""What LXC runs when it has made a veth pair, before anything of the container runs: says so in one pipe, and fails
-unless the other brings the name of the host's end (devices/gate.py). Each is opened for both ways first, so that
+_GATE = '3<>{guarded} 4<{guarded} 3<&-; echo "$LXC_PID" 1<>{made} && read -r port <&4 && test "$port" = {port} #'
+"""What LXC runs when it has made a veth pair, before anything of the container runs: says init's pid in one pipe, and
+fails unless the other brings the name of the host's end (devices/gate.py). Each is opened for both ways first, so that
 nothing waits for a daemon that has gone. LXC puts `exec` before it and words of its own behind: it takes one shell."""
+
+LENT = "lent"
+"""The kind of the files beside `stopped` that note an interface of the host."""
+_RETURN_HOOK = (
+    f'for note in "$0"/{LENT}.*; do test -e "$note" && '
+    'exec env PYTHONPATH="$2" "$1" -P -m lxdnode.drivers.devices.lending "$0" "$LXC_NET_NS"; done; true'
+)
+"""Takes such interfaces back while liblxc still holds the network of a container that has ended, or has not started."""
 
 _STOP_HOOK = 'echo "$LXC_TARGET" > "$0"; test "$LXC_TARGET" != reboot'
 """Notes whether the container stopped or wants a reboot, and fails for a reboot: then liblxc does not restart it
@@ -69,11 +78,11 @@ class Own(msgspec.Struct, frozen=True):
 
 class Nic(msgspec.Struct, frozen=True, tag_field="part"):
     """An interface `name` of the container. veth: a pair, whose end `host_name` outside is joined to the bridge `link`
-    unless that is "". macvlan: on top of the host's `link`. phys: the host's `link` itself, by its `identity`
-    (links.py), and as it was `before`. `on_switch`: `link` is a bridge of Open vSwitch, of which LXC is not told.
-    `vlan`: the one of the bridge in which it is, 0 for none. `filtered`: it may send under its own address alone.
-    `names`: the further ones that the host's `link` had, None where a former release has not noted them.
-    `number`: the one that it had there, or 0."""
+    unless that is "". macvlan: on top of the host's `link`. phys: the host's `link` itself, by its `token`
+    (lending.py) or else its `identity` (returned.py), and as it was `before`. `on_switch`: `link` is a bridge of Open
+    vSwitch, of which LXC is not told. `vlan`: the one of the bridge in which it is, 0 for none. `filtered`: it may send
+    under its own address alone. `names`: the further ones that the host's `link` had, None where a former release has
+    not noted them. `number`: the one that it had there, or 0. `settings`: what else it had (`netlink.settings`)."""
 
     name: str
     host_name: str
@@ -88,6 +97,14 @@ class Nic(msgspec.Struct, frozen=True, tag_field="part"):
     filtered: bool = False
     names: tuple[bytes, ...] | None = None
     number: int = 0
+    token: str = ""
+    settings: bytes = b""
+
+    @property
+    def starts_as_pair(self) -> bool:
+        """Whether LXC makes a veth pair for it. In the place of an interface of the host it would bring back whatever
+        has that one's number at the end: so it never learns of it, and `gate.py` exchanges the two."""
+        return self.type == "veth" or bool(self.token)
 
 
 class Mount(msgspec.Struct, frozen=True, tag_field="part"):
@@ -207,6 +224,8 @@ def _base(configuration: Configuration) -> Iterable[str]:
     yield f"lxc.cgroup.dir.monitor = {monitor}"
     yield f"lxc.cgroup.dir.monitor.pivot = {pivot}"
     yield "lxc.hook.version = 1"
+    places = (configuration.stopped.parent, sys.executable, Path(__file__).parents[3])
+    yield f"lxc.hook.stop = sh -c {shlex.quote(_RETURN_HOOK)} {shlex.join(map(str, places))}"
     yield f"lxc.hook.post-stop = sh -c {shlex.quote(_STOP_HOOK)} {shlex.quote(str(configuration.stopped))}"
 
 
@@ -265,14 +284,14 @@ def _nics(nics: Iterable[Nic], gate: Iterable[Path]) -> Iterable[str]:
     number = -1
     for number, nic in enumerate(nics):
         values = {
-            "type": nic.type,
+            "type": "veth" if nic.starts_as_pair else nic.type,
             "flags": "up",
-            "link": "" if nic.on_switch else nic.link,
+            "link": "" if nic.on_switch or nic.token else nic.link,
             "name": nic.name,
             "hwaddr": nic.hwaddr,
             "mtu": nic.mtu,
         }
-        if nic.type == "veth":
+        if nic.starts_as_pair:
             values["veth.pair"] = nic.host_name
             values["script.up"] = _GATE.format(made=made, guarded=guarded, port=shlex.quote(nic.host_name))
         elif nic.type == "macvlan":

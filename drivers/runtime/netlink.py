@@ -1,5 +1,5 @@
 """Reads the interfaces of a network namespace by one netlink dump each of links and addresses, sets a filter, and
-removes further names.
+moves and resets an interface.
 
 Owns the binary format; refuses everything else (pyroute2's IPRoute took 16 ms for what takes 0.2 here, and keeps
 the namespace). Entering a namespace concerns the calling thread alone: call it from a worker thread."""
@@ -17,7 +17,7 @@ from typing import Any
 
 _RTM_NEWLINK, _RTM_GETLINK, _RTM_NEWADDR, _RTM_GETADDR = 16, 18, 20, 22
 _DUMP, _DONE, _ERROR = 0x301, 3, 2
-_RTM_NEWQDISC, _RTM_NEWTFILTER, _RTM_DELLINKPROP = 36, 44, 109
+_RTM_NEWQDISC, _RTM_NEWTFILTER, _RTM_NEWLINKPROP, _RTM_DELLINKPROP = 36, 44, 108, 109
 _ASK, _ORDER = 0x1, 0x5
 _REPLACE = 0x505
 """A request that is answered, and makes something or replaces it."""
@@ -25,6 +25,11 @@ _INGRESS, _INGRESS_PARENT, _ETH_P_ALL = 0xFFFF0000, 0xFFFFFFF1, 3
 _TCA_KIND, _TCA_OPTIONS, _TCA_BPF_OPS_LEN, _TCA_BPF_OPS, _TCA_BPF_FLAGS, _DIRECT_ACTION = 1, 2, 4, 5, 8, 1
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_MASTER, _IFLA_STATS64 = 1, 3, 4, 5, 10, 23
 _IFLA_EXT_MASK, _IFLA_PROP_LIST, _IFLA_ALT_IFNAME, _HAS_PARTS = 29, 52, 53, 0x8000
+_IFLA_IFALIAS, _IFLA_NET_NS_FD = 20, 28
+_SETTINGS = (2, 13, 17, _IFLA_IFALIAS, 27, 39, 40, 41, 58, 63, 64)
+"""Broadcast address, length of the queue, mode, alias, group, protodown, and the limits of GSO and GRO."""
+_FLAGS = 0xF3A4
+"""Those that can be set, such as NOARP and PROMISC, without UP."""
 _IFA_ADDRESS, _IFA_LOCAL = 1, 2
 _IFF_UP, _IFF_BROADCAST, _IFF_LOOPBACK, _IFF_POINTOPOINT = 0x1, 0x2, 0x8, 0x10
 _NESTED = 0x3FFF
@@ -113,18 +118,74 @@ def filter_incoming(index: int, steps: Sequence[bytes]) -> None:
 
 
 def further_names(index: int) -> list[bytes]:
-    """What else an interface in the network namespace of the calling thread is called (`altname`). OSError."""
-    with Kernel() as kernel:
-        link = dict(_attributes(_ask(kernel, _RTM_GETLINK, _ASK, struct.pack("=4xi8x", index)), 16))
-    return [name.rstrip(b"\0") for _kind, name in _attributes(link.get(_IFLA_PROP_LIST, b""), 0)]
+    """What else an interface is called (`altname`). OSError. This and the following work in the network namespace of
+    the calling thread."""
+    return [name.rstrip(b"\0") for _kind, name in _attributes(_link(index)[1].get(_IFLA_PROP_LIST, b""), 0)]
 
 
-def remove_names(index: int, kept: Sequence[bytes]) -> None:
+def remove_names(index: int, kept: Sequence[bytes] = ()) -> None:
     """Takes its further names away, but for some. OSError."""
+    for name in set(further_names(index)) - set(kept):
+        _order(_RTM_DELLINKPROP, index, _further_name(name))
+
+
+def add_name(index: int, name: bytes) -> None:
+    """Gives it a further name. OSError."""
+    _order(_RTM_NEWLINKPROP, index, _further_name(name))
+
+
+def _further_name(name: bytes) -> bytes:
+    return _attribute(_IFLA_PROP_LIST | _HAS_PARTS, _attribute(_IFLA_ALT_IFNAME, name + b"\0"))
+
+
+def settings(index: int) -> bytes:
+    """Its flags and `_SETTINGS`, which the kernel leaves to it wherever it goes. OSError."""
+    flags, link = _link(index)
+    return struct.pack("=I", flags) + b"".join(_attribute(kind, link[kind]) for kind in _SETTINGS if kind in link)
+
+
+def apply_settings(index: int, noted: bytes) -> None:
+    """Gives it what `settings` has returned; nothing for none. OSError."""
+    if noted:
+        (flags,) = struct.unpack_from("=I", noted)
+        _order(_RTM_NEWLINK, index, _changes(index, dict(_attributes(noted, 4))), flags, _FLAGS)
+
+
+def reset(index: int, name: str, hwaddr: str = "", mtu: int = 0, *, is_up: bool = False) -> None:
+    """Gives it a name, and an address and MTU unless they are empty. It is down meanwhile if any differs. OSError."""
+    wanted = {_IFLA_IFNAME: os.fsencode(name) + b"\0"}
+    if hwaddr:
+        wanted[_IFLA_ADDRESS] = bytes.fromhex(hwaddr.replace(":", ""))
+    if mtu:
+        wanted[_IFLA_MTU] = struct.pack("=I", mtu)
+    if changes := _changes(index, wanted):
+        _order(_RTM_NEWLINK, index, b"", 0, _IFF_UP)
+    _order(_RTM_NEWLINK, index, changes, _IFF_UP if is_up else 0, _IFF_UP)
+
+
+def move(index: int, namespace: int, name: str) -> None:
+    """Moves it into the network namespace of a descriptor, where it is down and has a name. OSError."""
+    where = _attribute(_IFLA_NET_NS_FD, struct.pack("=I", namespace))
+    _order(_RTM_NEWLINK, index, where + _attribute(_IFLA_IFNAME, name.encode() + b"\0"))
+
+
+def _changes(index: int, wanted: dict[int, bytes]) -> bytes:
+    """Drivers refuse what they do not know, even as it is."""
+    _flags, link = _link(index)
+    return b"".join(_attribute(kind, value) for kind, value in wanted.items() if link.get(kind) != value)
+
+
+def _link(index: int) -> tuple[int, dict[int, bytes]]:
+    """Its flags and attributes, with the alias as the kernel takes it."""
     with Kernel() as kernel:
-        for name in set(further_names(index)) - set(kept):
-            names = _attribute(_IFLA_PROP_LIST | _HAS_PARTS, _attribute(_IFLA_ALT_IFNAME, name + b"\0"))
-            _ask(kernel, _RTM_DELLINKPROP, _ORDER, struct.pack("=4xi8x", index) + names)
+        body = _ask(kernel, _RTM_GETLINK, _ASK, struct.pack("=4xi8x", index))
+    link = dict(_attributes(body, 16))
+    return struct.unpack_from("=8xI", body)[0], link | {_IFLA_IFALIAS: link.get(_IFLA_IFALIAS, b"").rstrip(b"\0")}
+
+
+def _order(kind: int, index: int, attributes: bytes, flags: int = 0, mask: int = 0) -> None:
+    with Kernel() as kernel:
+        _ask(kernel, kind, _ORDER, struct.pack("=4xiII", index, flags & mask, mask) + attributes)
 
 
 def _ask(kernel: Kernel, kind: int, flags: int, body: bytes) -> bytes:
@@ -160,8 +221,21 @@ def network_namespace(path: str) -> Iterator[None]:
         os.close(home)
 
 
+@contextmanager
+def empty_network() -> Iterator[int]:
+    """The calling thread is in a new network namespace, which ends with the block; gives its descriptor. OSError."""
+    with network_namespace("/proc/thread-self/ns/net"):
+        _check(_libc.unshare(_CLONE_NEWNET))
+        with open("/proc/thread-self/ns/net") as made:
+            yield made.fileno()
+
+
 def _enter(namespace: int) -> None:
-    if _libc.setns(namespace, _CLONE_NEWNET):
+    _check(_libc.setns(namespace, _CLONE_NEWNET))
+
+
+def _check(failed: int) -> None:
+    if failed:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
 

@@ -67,7 +67,7 @@ def _open(configuration: Configuration, points: dict[str, bool]) -> None:
     configuration.stage.parent.mkdir(mode=0o711, exist_ok=True)
     configuration.stage.mkdir(mode=0o700, exist_ok=True)
     with ExitStack() as opened:
-        opened.callback(os.close, tree := detached.in_memory())
+        opened.callback(os.close, tree := detached.new("tmpfs"))
         top = Path(f"/proc/self/fd/{tree}")
         for name, is_directory in points.items():
             (top / name).mkdir() if is_directory else (top / name).touch()

@@ -89,7 +89,7 @@ def test_an_interface_of_the_host_comes_back_as_it_was(make: Make, cluster: Clus
         pid = box.api.get(f"{box.url}/state")["pid"]
         box.holder.kill()
         os.kill(pid, signal.SIGKILL)
-        within(5, "liblxc has brought it back", lambda: link("lent"))
+        within(5, "it is back without a daemon", is_back)
         box.holder.start().wait_ready()  # The container starts with it, and gets the interface again.
         box.api.lxc("stop", "--force", box.name)
         within(5, "it is as it was", is_back)

@@ -110,7 +110,7 @@ class Plugging:
         kernel keeps it as long as a connection lingers, and the next start needs the name."""
         namespace = "" if live.network is None else f"/proc/self/fd/{live.network}"
         for nic in (part for one in live.plugged.values() for part in one.parts if isinstance(part, Nic)):
-            if nic.type == "phys":  # What liblxc has brought back may have the name of one that is still inside.
+            if nic.type == "phys" and not nic.token:  # What liblxc has brought may have the name of one still inside.
                 with suppress(DriverError):  # It is tried again below, and told then.
                     await trio.to_thread.run_sync(links.restore, nic)
         for one in live.plugged.values():

@@ -71,7 +71,9 @@ class Checkpoints:
         """The state from which a container is to go on, with interfaces that wait for it on the host. `held`: see
         `checkpoint.Kept`. DriverError."""
         ends = {}
-        for nic in (part for part in parts if isinstance(part, Nic) and part.type == "veth"):
+        for nic in (part for part in parts if isinstance(part, Nic) and part.starts_as_pair):
+            if nic.type == "phys":  # liblxc refuses those of which it knows.
+                raise DriverError(f"Processes cannot go on with {nic.link} of the host: remove nic {nic.name} first")
             undo.add(f"remove interface {nic.host_name}", links.detach, nic, "")
             ends[nic.name] = await trio.to_thread.run_sync(links.make_waiting, nic)
         return checkpoint.Kept(self.folder(id), ends, held)
