@@ -85,7 +85,7 @@ def take_back(nic: Nic, namespace: str) -> None:
             finally:
                 if index := _find(nic):
                     netlink.remove_names(index)
-                    netlink.move(index, home.fileno(), f"lent{secrets.token_hex(4)}")
+                    netlink.move(index, home.fileno(), f"lent{secrets.token_hex(4)}", nic.number)
 
 
 def restore(nic: Nic) -> None:

@@ -5,6 +5,7 @@ Owns the binary format; refuses everything else (pyroute2's IPRoute took 16 ms f
 the namespace). Entering a namespace concerns the calling thread alone: call it from a worker thread."""
 
 import ctypes
+import errno
 import ipaddress
 import os
 import socket
@@ -25,7 +26,7 @@ _INGRESS, _INGRESS_PARENT, _ETH_P_ALL = 0xFFFF0000, 0xFFFFFFF1, 3
 _TCA_KIND, _TCA_OPTIONS, _TCA_BPF_OPS_LEN, _TCA_BPF_OPS, _TCA_BPF_FLAGS, _DIRECT_ACTION = 1, 2, 4, 5, 8, 1
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_MASTER, _IFLA_STATS64 = 1, 3, 4, 5, 10, 23
 _IFLA_EXT_MASK, _IFLA_PROP_LIST, _IFLA_ALT_IFNAME, _HAS_PARTS = 29, 52, 53, 0x8000
-_IFLA_IFALIAS, _IFLA_NET_NS_FD = 20, 28
+_IFLA_IFALIAS, _IFLA_NET_NS_FD, _IFLA_NEW_IFINDEX = 20, 28, 49
 _SETTINGS = (2, 13, 17, _IFLA_IFALIAS, 27, 39, 40, 41, 58, 63, 64)
 """Broadcast address, length of the queue, mode, alias, group, protodown, and the limits of GSO and GRO."""
 _FLAGS = 0xF3A4
@@ -163,10 +164,17 @@ def reset(index: int, name: str, hwaddr: str = "", mtu: int = 0, *, is_up: bool 
     _order(_RTM_NEWLINK, index, changes, _IFF_UP if is_up else 0, _IFF_UP)
 
 
-def move(index: int, namespace: int, name: str) -> None:
-    """Moves it into the network namespace of a descriptor, where it is down and has a name. OSError."""
-    where = _attribute(_IFLA_NET_NS_FD, struct.pack("=I", namespace))
-    _order(_RTM_NEWLINK, index, where + _attribute(_IFLA_IFNAME, name.encode() + b"\0"))
+def move(index: int, namespace: int, name: str, number: int = 0) -> None:
+    """Moves it into the network namespace of a descriptor, where it is down and has a name, and a `number` if one is
+    given and free there. OSError."""
+    where = _attribute(_IFLA_NET_NS_FD, struct.pack("=I", namespace)) + _attribute(_IFLA_IFNAME, name.encode() + b"\0")
+    wish = _attribute(_IFLA_NEW_IFINDEX, struct.pack("=i", number)) if number else b""
+    try:
+        _order(_RTM_NEWLINK, index, where + wish)
+    except OSError as error:
+        if not wish or error.errno != errno.EBUSY:
+            raise
+        _order(_RTM_NEWLINK, index, where)
 
 
 def _changes(index: int, wanted: dict[int, bytes]) -> bytes:

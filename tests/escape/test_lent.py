@@ -118,6 +118,29 @@ def test_two_do_not_come_back_under_each_others_names(guest: Guest, before: dict
     assert _links(guest) == before
 
 
+@pytest.mark.parametrize("way", ["stop", "removal"])
+def test_it_comes_back_under_its_number(guest: Guest, before: dict[str, Any], way: str) -> None:
+    """Rules of nftables with `iif` know it by that: under another one it came past the firewall of the host."""
+    number = _host(guest, "ip -o link show own0").partition(":")[0]
+    guest.plug(own=NIC)
+    guest.power("start")
+    with _hideout(guest) as hideout:
+        _inside(guest, f"ip link set phys0 netns {hideout}")
+        run(*_enter(hideout), *f"ip link set phys0 netns {_init(guest)} index 4242".split())
+    guest.power("stop") if way == "stop" else guest.plug(own={"type": "none"})
+    assert _host(guest, "ip -o link show own0").partition(":")[0] == number
+
+
+def test_it_comes_back_though_its_number_is_taken(guest: Guest, before: dict[str, Any]) -> None:
+    number = _host(guest, "ip -o link show own0").partition(":")[0]
+    guest.plug(own=NIC)
+    guest.power("start")
+    _host(guest, f"ip link add heir0 index {number} type bridge")
+    guest.power("stop")
+    _host(guest, "ip link del heir0")
+    assert _links(guest) == before
+
+
 def test_a_parent_may_be_given_by_a_further_name(guest: Guest, before: dict[str, Any]) -> None:
     guest.plug(own=NIC | {"parent": "second0"})
     guest.power("start")
