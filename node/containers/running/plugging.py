@@ -126,7 +126,11 @@ class Plugging:
         paths = Paths(self._directory, name)
         stage.clear(paths.stage)
         plugged = load_plugged(paths.plugged).values()
-        for part in (part for one in plugged for part in one.parts if isinstance(part, Nic)):
+        for entry, part in ((one.entry, part) for one in plugged for part in one.parts if isinstance(part, Nic)):
+            # Before its filter goes: liblxc removes only its own. A chosen name may be another's by now.
+            if part.type == "veth" and not entry.get("host_name") and links.exists(part.host_name):
+                with suppress(DriverError):  # It has just gone with its network.
+                    links.remove(part.host_name)
             with _survived(name):
                 links.restore(part)
         leftovers.remove(paths.devices)
