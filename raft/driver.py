@@ -274,7 +274,7 @@ class Driver:
 
     def _greet(self, member: int) -> None:
         if not self.removals.tell(self.state, member):
-            self._post(member, self.removals.greeting)
+            self._deliver(member, self.removals.greeting)  # not by the outbox, which a full disk empties
 
     # Apply.
 

@@ -239,3 +239,12 @@ def test_who_has_no_vote_and_reaches_no_voter_dials_the_others() -> None:
     members = Members((1, 2, 3), (4, 5))
     assert 5 not in membership.neighbours(members, 4, frozenset(), missing=(1, 2))
     assert 5 in membership.neighbours(members, 4, frozenset(), missing=(1, 2, 3))
+
+
+def test_the_first_word_is_said_while_a_full_disk_does_not_take_the_term() -> None:
+    """Nobody else may be left to name the key of a candidate to one that was away, and nobody asks for it again."""
+    lone = _knows_of_a_removal()
+    lone.disk.full = True
+    lone.hear(2, "stale", term=3)
+    assert lone.driver.disk_full and not lone.driver.journal.settled
+    assert _first_word(lone) == [(4,)]
