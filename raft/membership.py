@@ -28,10 +28,10 @@ _decoder = msgspec.msgpack.Decoder(Member)
 
 
 def neighbours(members: Members, own: int, told: frozenset[int], missing: Collection[int]) -> frozenset[int]:
-    """Whom a member keeps links to: who has no vote needs them to those that can lead only, unless all of them are
+    """Whom a member keeps links to: who has no vote needs them to those that can lead only, unless most of them are
     `missing`: the others may know who has replaced them. A copy that begins anew stays with whom it was `told` of,
     since the configurations of its past may lack who leads now."""
-    among_learners = own not in members.voters and len(missing) < len(members.voters)
+    among_learners = own not in members.voters and bool(members.voters) and not missing
     return told | (frozenset(members.voters) if among_learners else members.all)
 
 

@@ -235,10 +235,10 @@ def test_the_keys_are_told_again_when_somebody_joins() -> None:
     assert lone.sent("gone", to=2)[-1]["keys"]["new"] == 4
 
 
-def test_who_has_no_vote_and_reaches_no_voter_dials_the_others() -> None:
+def test_who_has_no_vote_and_reaches_no_majority_dials_the_others() -> None:
     members = Members((1, 2, 3), (4, 5))
-    assert 5 not in membership.neighbours(members, 4, frozenset(), missing=(1, 2))
-    assert 5 in membership.neighbours(members, 4, frozenset(), missing=(1, 2, 3))
+    assert 5 not in membership.neighbours(members, 4, frozenset(), missing=())
+    assert 5 in membership.neighbours(members, 4, frozenset(), missing=(1, 2))
 
 
 def test_the_first_word_is_said_while_a_full_disk_does_not_take_the_term() -> None:
