@@ -87,7 +87,7 @@ class Downloads:
         if self._known(found) is not None:
             wanted = partial(kept.lay_over, source=source, found=found)
             await self._node.store.transact(
-                lambda draft: rules.keep(draft, found.fingerprint, wanted, source.server),
+                lambda draft: rules.keep(draft, found.fingerprint, wanted, source.server, updated=kept.auto_update),
                 author=author,
                 request=f"keep image {found.fingerprint[:12]}",
             )

@@ -139,18 +139,27 @@ def amend(draft: Draft, fingerprint: str, **asked: Unpack[Amendment]) -> None:
         draft.put(IMAGES, fingerprint, changed)
 
 
-def keep(draft: Draft, fingerprint: str, wanted: Callable[[Image], Image], server: str) -> None:
+def keep(
+    draft: Draft, fingerprint: str, wanted: Callable[[Image], Image], server: str, *, updated: bool = False
+) -> None:
     """Somebody asks `server` for an image that is here. One that came with a container is kept from now on, as
-    `wanted` makes it. NodeError for one that another server updates: the names that it gets would go to whatever that
-    one lists next."""
+    `wanted` makes it. NodeError for one that another server updates, or would since it is to be `updated`: the names
+    that it gets would go to whatever that one lists next."""
     image = draft.get(IMAGES, fingerprint)
     if image is None or image.phase != "created":
         return
     if image.cached and not aliases(draft, fingerprint):
         draft.put(IMAGES, fingerprint, wanted(image))
-    elif image.auto_update and image.update_source is not None and image.update_source.server != server:
+    elif image.auto_update or updated:
+        _check_server(fingerprint, image, server)
+
+
+def _check_server(fingerprint: str, image: Image, server: str) -> None:
+    """NodeError when another server is asked for the image that follows this one."""
+    if image.update_source is not None and image.update_source.server != server:
+        how = "is kept up to date" if image.auto_update else "would be updated"
         raise NodeError(
-            f"Image {fingerprint[:12]} is here already, and is kept up to date from {image.update_source.server}: "
+            f"Image {fingerprint[:12]} is here already, and {how} from {image.update_source.server}: "
             "delete it first, or go on with that one"
         )
 
@@ -187,8 +196,11 @@ def check_refreshed(view: View, fingerprint: str, auto_update: bool) -> None:
 
 
 def supersede(draft: Draft, old: str, new: str, auto_update: bool) -> None:
-    """Deletes an image in favour of a newer one, which gets its aliases and its last use. NodeError."""
+    """Deletes an image in favour of a newer one, which gets its aliases and its last use. NodeError, also when
+    another server would say where those aliases go next."""
     check_refreshed(draft, old, auto_update)
+    if (source := find(draft, old)[1].update_source) is not None and aliases(draft, old):
+        _check_server(*find(draft, new), source.server)
     for alias in aliases(draft, old):
         replace_alias(draft, alias.name, new, alias.description)
     used, since = draft.get(USES, old), draft.get(USES, new) or Use()

@@ -5,6 +5,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -85,6 +86,30 @@ def test_no_server_updates_what_was_copied_from_another_one(site: web.Web, membe
     with pytest.raises(ApiError, match=f"is kept up to date from {honest.url}"):
         member.post(IMAGES, {"source": evil.source(alias="bb"), "auto_update": True})
     assert member.get(path)["update_source"]["server"] == honest.url
+
+
+def test_no_copy_switches_on_the_updates_from_another_server(site: web.Web, member: Daemon) -> None:
+    """Evil has only once given what Honest has. It was asked for the next image, and that got the name."""
+    honest, evil = Streams(site, "/honest"), Streams(site, "/evil")
+    member.post(IMAGES, {"source": evil.source(alias="bb")})
+    with pytest.raises(ApiError, match=f"is here already, .* from {evil.url}"):
+        member.post(IMAGES, {"source": honest.source(alias="bb"), "auto_update": True, "aliases": [{"name": "base"}]})
+    assert not member.get(f"{IMAGES}/{honest.fingerprint}")["auto_update"]
+
+
+def test_no_update_hands_a_name_to_another_server(site: web.Web, member: Daemon) -> None:
+    """Evil has been quicker with the next image of Honest, whose old one has come with a container."""
+    old, evil, pinned = Streams(site, "/slower"), Streams(site, "/quicker", seed=2), site.pair.certificate
+    member.post(CONTAINERS, {"name": "first", "source": old.source(alias="bb", certificate=pinned)})
+    member.post(f"{IMAGES}/aliases", {"name": "base", "target": old.fingerprint})
+    member.post(IMAGES, {"source": evil.source(alias="bb", certificate=pinned), "auto_update": True})
+    Streams(site, "/slower", seed=2)
+    member.kill()  # It forgets the lists.
+    member.start().wait_ready()
+    with suppress(ApiError):  # The leader may have been first.
+        member.post(f"{IMAGES}/{old.fingerprint}/refresh", {})
+    named = member.get(f"{IMAGES}/aliases/base")["target"]
+    assert member.get(f"{IMAGES}/{named}")["update_source"]["server"] == old.url
 
 
 def test_what_a_server_says_of_an_image_does_not_keep_others_from_using_it(site: web.Web, member: Daemon) -> None:
