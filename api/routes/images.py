@@ -148,7 +148,7 @@ def _expect(call: Call, body: ImagesPost) -> Operation:
 def _download(call: Call, body: ImagesPost) -> Operation:
     """The operation that brings an image of another server, and lays what was asked over it."""
     images, author, secret = call.parts.images, call.caller.author, body.source.secret
-    kept = Kept(auto_update=body.auto_update, is_recorded=body.source.type == "url")
+    kept = Kept(auto_update=body.auto_update, public=body.public, is_recorded=body.source.type == "url")
 
     async def run(operation: Operation) -> None:
         with operation.interruptible():

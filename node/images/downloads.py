@@ -33,10 +33,11 @@ _BETWEEN_REPORTS = 1.0
 @dataclass(frozen=True)
 class Kept:
     """As what an image that comes is kept: with `auto_update` and its source only when it was not named by its whole
-    fingerprint, unless the source `is_recorded` in any case; `cached` when it comes with a container. `check`
-    raises when it is not wanted any more after its download."""
+    fingerprint, unless the source `is_recorded` in any case; `cached` when it comes with a container; `public`
+    when it is going to be. `check` raises when it is not wanted any more after its download."""
 
     auto_update: bool = False
+    public: bool = False
     cached: bool = False
     is_recorded: bool = False
     check: Callable[[], None] = lambda: None
@@ -85,6 +86,8 @@ class Downloads:
 
     async def _keep(self, source: Remote, found: Found, author: str, kept: Kept) -> None:
         if self._known(found) is not None:
+            if kept.public:
+                rules.check_published(self._node.store.view(), found.fingerprint, source)
             wanted = partial(kept.lay_over, source=source, found=found)
             await self._node.store.transact(
                 lambda draft: rules.keep(draft, found.fingerprint, wanted, source.server, updated=kept.auto_update),

@@ -12,7 +12,7 @@ import msgspec
 
 from lxdnode.drivers.images import compressors
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, TooLarge
-from lxdnode.node.images.records import ALIAS_KIND, ALIASES, IMAGES, PLACEMENTS, USES, Alias, Image, Use
+from lxdnode.node.images.records import ALIAS_KIND, ALIASES, IMAGES, PLACEMENTS, USES, Alias, Image, Remote, Use
 from lxdnode.node.store.documents import Draft, Mark, View
 
 _USE_STEP = 60.0
@@ -144,7 +144,7 @@ def keep(
 ) -> None:
     """Somebody asks `server` for an image that is here. One that came with a container is kept from now on, as
     `wanted` makes it. NodeError for one that another server updates, or would since it is to be `updated`: the names
-    that it gets would go to whatever that one lists next."""
+    that it gets would go to whatever that one lists next. For the same reason any other forgets such a server."""
     image = draft.get(IMAGES, fingerprint)
     if image is None or image.phase != "created":
         return
@@ -152,6 +152,18 @@ def keep(
         draft.put(IMAGES, fingerprint, wanted(image))
     elif image.auto_update or updated:
         _check_server(fingerprint, image, server)
+    elif image.update_source is not None and image.update_source.server != server:
+        draft.put(IMAGES, fingerprint, msgspec.structs.replace(image, update_source=None))
+
+
+def check_published(view: View, fingerprint: str, source: Remote) -> None:
+    """NodeError when a server would choose which private image becomes public: it need not have one to list it."""
+    image = find(view, fingerprint)[1]
+    is_its_own = image.update_source is not None and image.update_source.server == source.server
+    if not (image.public or is_its_own or fingerprint.startswith(source.alias)):
+        raise NodeError(
+            f"Image {fingerprint[:12]} is here already, and private: make it public by lxc image edit, if you mean to"
+        )
 
 
 def _check_server(fingerprint: str, image: Image, server: str) -> None:

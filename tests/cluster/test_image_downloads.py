@@ -97,6 +97,24 @@ def test_no_copy_switches_on_the_updates_from_another_server(site: web.Web, memb
     assert not member.get(f"{IMAGES}/{honest.fingerprint}")["auto_update"]
 
 
+def test_no_refresh_asks_a_server_that_has_only_given_the_image_first(site: web.Web, member: Daemon) -> None:
+    honest, evil = Streams(site, "/honest"), Streams(site, "/evil")
+    member.post(IMAGES, {"source": evil.source(alias="bb")})
+    member.post(IMAGES, {"source": honest.source(alias="bb"), "aliases": [{"name": "base"}]})
+    assert "update_source" not in member.get(f"{IMAGES}/{honest.fingerprint}")
+
+
+def test_no_server_has_a_private_image_published_by_naming_it(site: web.Web, member: Daemon) -> None:
+    """It need not have the image for that, only its fingerprint."""
+    own, evil = Streams(site, "/own"), Streams(site, "/evil")
+    member.post(IMAGES, {"source": own.source(alias="bb")})
+    with pytest.raises(ApiError, match="is here already, and private"):
+        member.post(IMAGES, {"source": evil.source(alias="bb"), "public": True})
+    assert not member.get(f"{IMAGES}/{own.fingerprint}")["public"]
+    member.post(IMAGES, {"source": own.source(alias="bb"), "public": True})
+    assert member.get(f"{IMAGES}/{own.fingerprint}")["public"]
+
+
 def test_no_update_hands_a_name_to_another_server(site: web.Web, member: Daemon) -> None:
     """Evil has been quicker with the next image of Honest, whose old one has come with a container."""
     old, evil, pinned = Streams(site, "/slower"), Streams(site, "/quicker", seed=2), site.pair.certificate
