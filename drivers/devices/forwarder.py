@@ -24,6 +24,7 @@ import trio
 from lxdnode.drivers.devices.relay import Address, Relay
 from lxdnode.drivers.devices.sources import Host
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.host import capabilities
 from lxdnode.drivers.host.idmap import of_container
 from lxdnode.drivers.runtime.files import Root
 from lxdnode.drivers.runtime.process import start_time
@@ -34,7 +35,7 @@ _CONNECTIONS, _OTHERS = 16384, 64
 """Most connections at a time, and descriptors for all else."""
 _NOBODY = (65534, 65534)
 _PR_SET_NO_NEW_PRIVS = 38
-_CAPABILITIES_VERSION, _DAC_OVERRIDE = 0x20080522, 1 << 1
+_DAC_OVERRIDE = 1 << 1
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -192,8 +193,7 @@ def _give_up_rights(forward: Forward) -> None:
     os.setgroups([])
     os.setresgid(gid, gid, gid)
     os.setresuid(uid, uid, uid)
-    header, sets = (ctypes.c_uint32 * 2)(_CAPABILITIES_VERSION, 0), (ctypes.c_uint32 * 6)(kept, kept)
-    _check(_libc.capset(header, sets))
+    capabilities.keep(kept)
     _check(_libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
 
 

@@ -11,12 +11,12 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path, PurePosixPath
 
-from lxdnode.drivers.host import mountinfo
+from lxdnode.drivers.host import capabilities, mountinfo
 from lxdnode.drivers.host.idmap import IdMap, holds, to_container, to_host
 
 FILE_MODE = 0o640
@@ -346,12 +346,14 @@ class Root:
     @contextmanager
     def acting(self, owner: tuple[int, int], place: int) -> Iterator[None]:
         """This thread acts as an owner of the host's ids on what a descriptor names. It keeps its capabilities, so that
-        nothing of the container's is closed to it; on what is the host's it has none, as the container's root."""
+        nothing of the container's is closed to it; on what is the host's it has none for files, as the container's
+        root. On what is the kernel's it has none at all: /proc would show more."""
         _libc.prctl(_PR_SET_SECUREBITS, 0 if self.is_hosts(place) else _NO_SETUID_FIXUP, 0, 0, 0)
         _libc.setfsgid(owner[1])
         _libc.setfsuid(owner[0])
         try:
-            yield
+            with capabilities.none() if owner[0] and file_system(place) in _KERNELS else nullcontext():
+                yield
         finally:
             _libc.setfsuid(0)
             _libc.setfsgid(0)

@@ -197,3 +197,11 @@ def test_a_file_that_opens_too_late_does_not_stay_open(guest: Guest, monkeypatch
         monkeypatch.undo()
         server.end()
         server.start().wait_ready()
+
+
+def test_files_of_the_kernel_tell_no_more_than_to_root_inside(guest: Guest) -> None:
+    """It can mount one where an edit is expected, which would push the kernel's addresses back to it."""
+    guest.power("start")
+    pulled = guest.server.request("GET", f"{guest.url}/files?path=/proc/iomem")[2].decode()
+    assert pulled == guest.run("cat /proc/iomem")[1] != Path("/proc/iomem").read_text()
+    assert guest.server.request("GET", f"{guest.url}/files?path=/proc/1/stack")[0] != 200
