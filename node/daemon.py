@@ -65,6 +65,8 @@ TEST_OFF = "LXD_NODE_TEST_OFF"
 """Names what the store does without, for tests that must find that it is missing (scripts/chaos --off)."""
 DRAIN = 5.0
 """Seconds that requests in work have to end when the daemon ends."""
+RESERVE = 2 * 1024 * 1024
+"""Bytes that are kept for a start on a full disk."""
 
 
 def run(directory: Path, *, logfile: str | None, group: str | None, level: str) -> None:
@@ -78,6 +80,7 @@ def run(directory: Path, *, logfile: str | None, group: str | None, level: str) 
     with suppress(PermissionError):  # A user namespace may not let us.
         os.setgroups([])  # Theirs are no rights of containers for which we open files.
     directory.mkdir(mode=0o711, parents=True, exist_ok=True)
+    _keep_or_spend_reserve(directory / "reserve")
     try:
         trio.run(_Daemon(directory, group, events).main)
     except (NodeError, ExceptionGroup) as error:
@@ -301,6 +304,16 @@ def _host_followers(parts: Parts) -> tuple[Follower, ...]:
         parts.networks.follow_hosts,
         partial(parts.networks.repairs.follow, parts.containers.runner),
     )
+
+
+def _keep_or_spend_reserve(path: Path) -> None:
+    """A file that holds room while there is much, and goes at a start with little: a full XFS makes no socket."""
+    with suppress(OSError):
+        if shutil.disk_usage(path.parent).free < 4 * RESERVE:
+            path.unlink()
+            return
+        with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "wb") as file:
+            os.posix_fallocate(file.fileno(), 0, RESERVE)
 
 
 def _own_temporary_files(folder: Path) -> None:

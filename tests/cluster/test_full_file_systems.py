@@ -1,0 +1,52 @@
+"""State directories on real file systems that are full: each refuses other things than tmpfs does."""
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.conftest import POOL, PROFILE
+from tests.harness.daemons import Daemon
+from tests.harness.namespaces import run
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(params=["ext4", "xfs", "btrfs"])
+def small(directory: Path, request: pytest.FixtureRequest) -> Iterator[Daemon]:
+    """A server whose state directory is a file system of its own."""
+    daemon, file = Daemon(directory / request.param), directory / f"{request.param}.img"
+    daemon.directory.mkdir()
+    run("truncate", "--size=300M", str(file))
+    run(f"mkfs.{request.param}", "-q", str(file))
+    run("mount", "-o", "loop", str(file), str(daemon.directory))
+    file.unlink()
+    try:
+        yield daemon.start().wait_ready()
+    finally:
+        daemon.stop()
+        run("umount", "--lazy", str(daemon.directory))
+
+
+def fill(member: Daemon) -> None:
+    """Leaves no room. A sync gives back what was reserved for writes that are not yet on the disk."""
+    with open(member.directory / "ballast", "ab", buffering=0) as file:
+        for size in (1 << 20, 4096, 4096):
+            with suppress(OSError):
+                while True:
+                    file.write(bytes(size))
+            with suppress(OSError):
+                os.fsync(file.fileno())
+
+
+def test_a_server_starts_on_a_full_file_system_and_stops_a_container(small: Daemon, image: bytes) -> None:
+    small.post("/1.0/storage-pools", POOL)
+    small.put("/1.0/profiles/default", {"devices": {"root": PROFILE["devices"]["root"]}})
+    small.lxc("launch", small.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"], "c1")
+    small.end()
+    fill(small)
+    small.start().wait_ready_without_quorum()
+    small.put("/1.0/containers/c1/state", {"action": "stop", "force": True})
+    assert small.get("/1.0/containers/c1/state")["status"] == "Stopped"
