@@ -30,7 +30,7 @@ Report = Callable[[str], None]
 _BETWEEN_REPORTS = 1.0
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Kept:
     """As what an image that comes is kept: with `auto_update` and its source only when it was not named by its whole
     fingerprint, unless the source `is_recorded` in any case; `cached` when it comes with a container; `public`

@@ -65,8 +65,8 @@ class Updates:
         if image.update_source is None:
             raise NotFound(f"Image source not found: '{fingerprint[:12]}' came from no server")
         kept = Kept(
-            image.auto_update,
-            image.cached,
+            auto_update=image.auto_update,
+            cached=image.cached,
             check=lambda: rules.check_refreshed(self._node.store.view(), fingerprint, image.auto_update),
         )
         new = await self._downloads.get(image.update_source, author, report, kept)

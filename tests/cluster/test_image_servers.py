@@ -142,6 +142,17 @@ def test_an_image_that_is_kept_up_to_date_is_used_though_there_is_a_newer_one(ot
     assert sorted(member.get(IMAGES)) == sorted(f"{IMAGES}/{one}" for one in (old, new))
 
 
+def test_an_image_that_came_with_a_container_is_cached_after_a_refresh(other: Daemon, member: Daemon) -> None:
+    """Else it would never expire."""
+    old, new = upload(other, another(1), "edge", public="true"), upload(other, another(2), public="true")
+    member.post(CONTAINERS, {"name": "one", "source": source(other, alias="edge")})
+    member.post(f"{IMAGES}/{old}/refresh", {})
+    assert member.get(f"{IMAGES}/{old}")["cached"]
+    other.patch(f"{IMAGES}/aliases/edge", {"target": new})
+    member.post(f"{IMAGES}/{old}/refresh", {})
+    assert member.get(f"{IMAGES}/{new}")["cached"]
+
+
 def test_what_cannot_be_had_is_refused_in_lxds_words(other: Daemon, member: Daemon) -> None:
     private = upload(other, another(1), "private")
     away = {"type": "image", "server": "https://10.97.0.1:1", "alias": "x"}
