@@ -157,10 +157,11 @@ def keep(
 
 
 def check_published(view: View, fingerprint: str, source: Remote) -> None:
-    """NodeError when a server would choose which private image becomes public: it need not have one to list it."""
+    """NodeError when a server would choose which private image becomes public: it need not have one to list it. A
+    fingerprint in the request may be its word too, passed on by the client. A URL's headers even name the server."""
     image = find(view, fingerprint)[1]
     is_its_own = image.update_source is not None and image.update_source.server == source.server
-    if not (image.public or is_its_own or fingerprint.startswith(source.alias)):
+    if not (image.public or (is_its_own and source.protocol != "direct")):
         raise NodeError(
             f"Image {fingerprint[:12]} is here already, and private: make it public by lxc image edit, if you mean to"
         )

@@ -115,6 +115,17 @@ def test_no_server_has_a_private_image_published_by_naming_it(site: web.Web, mem
     assert member.get(f"{IMAGES}/{own.fingerprint}")["public"]
 
 
+def test_no_url_has_a_private_image_published_by_its_headers(site: web.Web, member: Daemon) -> None:
+    """They say the fingerprint, and the server too: also the one from which the image has come."""
+    fingerprint = hashlib.sha256(another(3)).hexdigest()
+    site.files |= {"/own": b"", "/evil": b"", "/file": another(3)}
+    site.headers["/own"] = site.headers["/evil"] = {"LXD-Image-Hash": fingerprint, "LXD-Image-URL": f"{site.url}/file"}
+    member.post(IMAGES, {"source": {"type": "url", "url": f"{site.url}/own"}})
+    with pytest.raises(ApiError, match="is here already, and private"):
+        member.post(IMAGES, {"source": {"type": "url", "url": f"{site.url}/evil"}, "public": True})
+    assert not member.get(f"{IMAGES}/{fingerprint}")["public"]
+
+
 def test_no_update_hands_a_name_to_another_server(site: web.Web, member: Daemon) -> None:
     """Evil has been quicker with the next image of Honest, whose old one has come with a container."""
     old, evil, pinned = Streams(site, "/slower"), Streams(site, "/quicker", seed=2), site.pair.certificate

@@ -82,6 +82,15 @@ def test_the_client_copies_private_and_public_images(other: Daemon, member: Daem
     assert (member.directory / "images" / public).read_bytes() == another(2)
 
 
+def test_no_server_has_a_private_image_published_through_the_client(other: Daemon, member: Daemon) -> None:
+    """For an image that the server calls private, the client asks by the fingerprint that the server has told it."""
+    own = upload(member, another(1))
+    upload(other, another(1), "bait")
+    done = member.lxc("image", "copy", "other:bait", "local:", "--public", check=False)
+    assert not member.get(f"{IMAGES}/{own}")["public"]
+    assert b"is here already, and private" in done.stderr
+
+
 @pytest.mark.parametrize("squashfs", [False, True])
 def test_a_split_image_is_copied(other: Daemon, member: Daemon, squashfs: bool) -> None:
     halves = busybox.split(busybox.assemble(busybox.find_busybox()), squashfs=squashfs)
