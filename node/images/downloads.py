@@ -87,7 +87,7 @@ class Downloads:
     async def _keep(self, source: Remote, found: Found, author: str, kept: Kept) -> None:
         if self._known(found) is not None:
             if kept.public:
-                rules.check_published(self._node.store.view(), found.fingerprint, source)
+                rules.check_published(self._node.store.view(), found.fingerprint)
             wanted = partial(kept.lay_over, source=source, found=found)
             await self._node.store.transact(
                 lambda draft: rules.keep(draft, found.fingerprint, wanted, source.server, updated=kept.auto_update),

@@ -12,7 +12,7 @@ import msgspec
 
 from lxdnode.drivers.images import compressors
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound, TooLarge
-from lxdnode.node.images.records import ALIAS_KIND, ALIASES, IMAGES, PLACEMENTS, USES, Alias, Image, Remote, Use
+from lxdnode.node.images.records import ALIAS_KIND, ALIASES, IMAGES, PLACEMENTS, USES, Alias, Image, Use
 from lxdnode.node.store.documents import Draft, Mark, View
 
 _USE_STEP = 60.0
@@ -156,12 +156,10 @@ def keep(
         draft.put(IMAGES, fingerprint, msgspec.structs.replace(image, update_source=None))
 
 
-def check_published(view: View, fingerprint: str, source: Remote) -> None:
-    """NodeError when a server would choose which private image becomes public: it need not have one to list it. A
-    fingerprint in the request may be its word too, passed on by the client. A URL's headers even name the server."""
-    image = find(view, fingerprint)[1]
-    is_its_own = image.update_source is not None and image.update_source.server == source.server
-    if not (image.public or (is_its_own and source.protocol != "direct")):
+def check_published(view: View, fingerprint: str) -> None:
+    """NodeError when a copy would publish a private image that is here. The other server would choose which one: it
+    need not have an image to list it, and clients pass its fingerprints on."""
+    if not find(view, fingerprint)[1].public:
         raise NodeError(
             f"Image {fingerprint[:12]} is here already, and private: make it public by lxc image edit, if you mean to"
         )

@@ -111,8 +111,14 @@ def test_no_server_has_a_private_image_published_by_naming_it(site: web.Web, mem
     with pytest.raises(ApiError, match="is here already, and private"):
         member.post(IMAGES, {"source": evil.source(alias="bb"), "public": True})
     assert not member.get(f"{IMAGES}/{own.fingerprint}")["public"]
-    member.post(IMAGES, {"source": own.source(alias="bb"), "public": True})
-    assert member.get(f"{IMAGES}/{own.fingerprint}")["public"]
+
+
+def test_nor_by_having_become_the_source_of_a_cached_one(site: web.Web, member: Daemon) -> None:
+    own, evil = Streams(site, "/own"), Streams(site, "/evil")
+    member.post(CONTAINERS, {"name": "cached", "source": own.source(alias="bb")})
+    member.post(IMAGES, {"source": evil.source(alias="bb")})
+    with pytest.raises(ApiError, match="is here already, and private"):
+        member.post(IMAGES, {"source": evil.source(alias="bb"), "public": True})
 
 
 def test_no_url_has_a_private_image_published_by_its_headers(site: web.Web, member: Daemon) -> None:
