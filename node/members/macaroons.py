@@ -32,12 +32,12 @@ def offer(
     user = checkers.Caveat(location=server, condition="is-authenticated-user")
     asked = {httpbakery.BAKERY_PROTOCOL_HEADER: headers.get(httpbakery.BAKERY_PROTOCOL_HEADER.lower())}
     made = _oven(secret, key=bakery.generate_key(), location=server, locator=known).macaroon(
-        version := max(0, httpbakery.request_version(asked)),
+        max(1, httpbakery.request_version(asked)),  # The library makes none of version 0.
         datetime.now(UTC).replace(tzinfo=None) + timedelta(seconds=seconds),
         [checkers.need_declared_caveat(user, ["username"])],
         [bakery.LOGIN_OP],
     )
-    return 401 if version else 407, *httpbakery.discharge_required_response(made, "/", _COOKIE)
+    return 401, *httpbakery.discharge_required_response(made, "/", _COOKIE)
 
 
 def user(headers: Mapping[str, str], secret: str) -> str:

@@ -149,6 +149,13 @@ def test_the_older_setting_works_and_the_key_is_asked_for(server: Daemon) -> Non
     configure(server, **dict.fromkeys(KEYS, ""))
 
 
+@pytest.mark.parametrize("version", ["0", "-1"])
+def test_a_version_that_the_bakery_cannot_make_gets_the_first(cluster: Cluster, candid: Identity, version: str) -> None:
+    words = ["curl", "-sk", "-w", "%{http_code}", "-o", "/dev/null", "-H", "X-LXD-authenticated: true"]
+    words += ["-H", f"Bakery-Protocol-Version: {version}", f"https://{cluster[1].address}/1.0"]
+    assert run(*host_of(cluster[1]).enter, *words) == "401"
+
+
 def test_who_has_no_discharge_gets_nothing(cluster: Cluster, candid: Identity) -> None:
     _status, answer = ask(cluster[1], "/1.0")
     undischarged = cookie([bakery.Macaroon.from_dict(answer["Info"]["Macaroon"]).macaroon])
