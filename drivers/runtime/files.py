@@ -322,6 +322,8 @@ class Root:
         if not stat.S_ISREG(mode):
             raise OSError(errno.EINVAL, "Not a regular file", path)
         self._refuse_served(found, path)
+        if not mode & stat.S_IROTH and self.is_hosts(found) and file_system(found) in _KERNELS:
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)  # /proc/sys asks our effective user.
         return os.open(f"/proc/self/fd/{found}", flags | os.O_NONBLOCK | os.O_CLOEXEC)
 
     def _refuse_served(self, found: int, path: str) -> None:

@@ -165,3 +165,11 @@ def test_files_in_an_overlay_of_the_host_are_a_containers_as_well(tmp_path: Path
                 read(root, f"{tmp_path}/own/other")
             with pytest.raises(PermissionError, match="overlay"):
                 write(root, f"{tmp_path}/own/new", b"")
+
+
+async def test_a_setting_of_the_kernel_that_is_closed_to_root_inside_is_not_read(runtime: RuntimeHost) -> None:
+    """The kernel opens it to our effective user, whatever our capabilities."""
+    configuration = runtime.configure()
+    running = await runtime.start(configuration)
+    with Root(f"/proc/{running.init.pid}/root", configuration.idmap) as root, pytest.raises(PermissionError):
+        root.read("/proc/sys/kernel/cad_pid", 100)
