@@ -11,6 +11,7 @@ import socket
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import cast
+from weakref import WeakValueDictionary
 
 import structlog
 import trio
@@ -20,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from OpenSSL import SSL
 
-from lxdnode.api.access import Strangers
+from lxdnode.api.access import Strangers, neighbourhood
 from lxdnode.api.listener import BACKLOG, Server, accept
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.members.callers import Peer
@@ -42,9 +43,9 @@ _CIPHERS = (
 PORT = 8443
 HANDSHAKE_TIMEOUT = 10.0
 """Seconds that a client has for its handshake."""
-THREADS, WAITING = 2, 16
-"""Handshakes computed at a time, and those that wait for it before accepting pauses: 64 at once had held the loop for
-65 ms. A client that sends nothing waits for itself and counts as none."""
+THREADS = 2
+"""Handshakes computed at a time: 64 at once had held the loop for 65 ms. One address has no more in the queue for them.
+Rejected: a pause in accepting while that is long. Whoever keeps it long then fills the kernel's, for everybody."""
 TRIES, PAUSE = 10, 0.1
 """How often a bind is tried while something is still there, and the seconds between (spec/security.md 1)."""
 
@@ -59,8 +60,8 @@ class TlsListener:
         """`authority` is the CA of PKI mode (PEM)."""
         self._server: Server
         self._on_raft: OnRaft
-        self._slots = trio.Semaphore(WAITING)
         self._threads = trio.CapacityLimiter(THREADS)
+        self._turns: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
         self._strangers = Strangers()
         self._accepting: dict[str, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
@@ -128,8 +129,7 @@ class TlsListener:
         assert self._nursery is not None
         with scope, trio.socket.from_stdlib_socket(bound) as listening:
             while True:
-                async with self._slots:
-                    accepted = await accept(listening)
+                accepted = await accept(listening)
                 self._nursery.start_soon(self._serve, accepted)
 
     async def _serve(self, accepted: trio.socket.SocketType) -> None:
@@ -139,7 +139,7 @@ class TlsListener:
             host, port = accepted.getpeername()[:2]
             notice_death(accepted)
             with self._strangers.hold(host) as scope:
-                if not await self._shake_hands(stream):
+                if not await self._shake_hands(stream, host):
                     return
                 peer = self._peer(stream.certificate, f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
                 if self._server.trusts(peer):
@@ -153,18 +153,19 @@ class TlsListener:
         finally:
             await trio.aclose_forcefully(stream)
 
-    async def _shake_hands(self, stream: TLSStream) -> bool:
+    async def _shake_hands(self, stream: TLSStream, host: str) -> bool:
         """Whether TLS stands. What a client sends instead of TLS is its own fault, and no news."""
+        turns = self._turns.setdefault(neighbourhood(host), trio.Semaphore(THREADS))
         try:
             with trio.fail_after(HANDSHAKE_TIMEOUT):
-                await stream.do_handshake(self._compute)
+                await stream.do_handshake(partial(self._compute, turns))
         except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError) as error:
             logger.debug("no TLS connection", error=str(error))
             return False
         return True
 
-    async def _compute(self, function: Callable[[], str]) -> str:
-        async with self._slots:
+    async def _compute(self, turns: trio.Semaphore, function: Callable[[], str]) -> str:
+        async with turns:
             return await trio.to_thread.run_sync(function, limiter=self._threads)
 
     def _peer(self, certificate: bytes, address: str) -> Peer:

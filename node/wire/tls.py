@@ -99,6 +99,8 @@ class TLSStream(trio.abc.HalfCloseableStream):
             await self._flush()
             if failure is not _WAITS:
                 raise trio.BrokenResourceError(f"TLS handshake failed: {failure}")
+            if self._records.count > _MOST_SILENT:
+                raise trio.BrokenResourceError("TLS handshake failed: the other side sends it in crumbs")
             await self._fill()
         await self._flush()
 

@@ -4,6 +4,8 @@ import base64
 import datetime
 import socket
 import ssl
+import time
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -18,6 +20,7 @@ from lxdnode.api import tls_listener
 from lxdnode.api.tls_listener import TlsListener, parse_address
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.wire.keypair import KeyPair, make
+from lxdnode.node.wire.tls import TLSStream
 from tests.harness.api import alone, client_context, free_port
 from tests.harness.certificates import authority, issued, pair_of_odd_version
 
@@ -115,6 +118,44 @@ async def test_half_handshakes_hold_up_nobody_and_time_out(tmp_path: Path, monke
             for stream in stalled:
                 assert await stream.receive_some(1) == b""
                 await stream.aclose()
+
+
+async def test_the_handshakes_of_one_address_hold_up_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shake = TLSStream._shake
+
+    def dear(stream: TLSStream) -> str:
+        with suppress(OSError):
+            time.sleep(0.05 if stream.transport_stream.socket.getpeername()[0] == "127.0.0.2" else 0)
+        return shake(stream)
+
+    monkeypatch.setattr(TLSStream, "_shake", dear)
+    async with alone(tmp_path) as site, AsyncExitStack() as crowd:
+        host, port = parse_address(min(site.network.addresses))
+        for _ in range(200):
+            crowd.enter_context(socket.create_connection((host, port), source_address=("127.0.0.2", 0)))
+        with trio.fail_after(2):
+            assert (await (await site.dial()).ask("GET", "/")).status == 200
+
+
+async def test_accepting_goes_on_while_handshakes_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Those that wait in the kernel cannot be ended to make room for others."""
+    monkeypatch.setattr("lxdnode.api.access.MOST_STRANGERS", 50)
+    async with alone(tmp_path) as site, AsyncExitStack() as crowd:
+        site.network._threads.total_tokens = 0
+        address = parse_address(min(site.network.addresses))
+        first = await crowd.enter_async_context(await trio.open_tcp_stream(*address))
+        for one in range(50):
+            crowd.enter_context(socket.create_connection(address, source_address=(f"127.0.1.{one + 1}", 0)))
+        with trio.fail_after(2):
+            assert await first.receive_some() == b""
+
+
+async def test_a_handshake_in_crumbs_is_hung_up_on(tmp_path: Path) -> None:
+    hello = b"\x01\x01\xff\x00\x03\x03" + bytes(200)
+    async with alone(tmp_path) as site, await trio.open_tcp_stream(*parse_address(min(site.network.addresses))) as raw:
+        await raw.send_all(b"".join(b"\x16\x03\x01\x00\x01" + bytes([one]) for one in hello))
+        with trio.fail_after(2), suppress(trio.BrokenResourceError):
+            assert await raw.receive_some() == b""
 
 
 async def test_another_certificate_and_address_take_effect_at_once(tmp_path: Path) -> None:
