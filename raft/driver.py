@@ -83,7 +83,7 @@ class Driver:
             disk, self._segments, workers, *log, lambda: self.state, self._post, limits, found, off
         )
         self.receiver = Receiver(
-            self.identity, disk, snapshot_worker, self._post, self._install, self.halt.outdate, off
+            self.identity, disk, snapshot_worker, self._post, self._install, self.halt.outdate, self.archive.shed, off
         )
         self.inbox: deque[tuple[int, Message]] = deque()
         self.news: list[Change | Reset] = []

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from lxdnode.raft.core import Core, Message
-from lxdnode.raft.disk import Disk
+from lxdnode.raft.disk import Disk, discard, is_full
 from lxdnode.raft.framing import Damaged, NewerFormat
 from lxdnode.raft.journal import Identity
 from lxdnode.raft.snapshot import RECEIVED, SnapshotHead, decode, name_of
@@ -137,6 +137,7 @@ class Receiver:
         send: Callable[[int, Message], None],
         install: Callable[[int, SnapshotHead, State], None],
         outdated: Callable[[int], None],
+        make_room: Callable[[], None],
         off: Collection[str] = (),
     ) -> None:
         """`outdated` gets the level of a snapshot that this program is too old for; no other is taken after it."""
@@ -146,6 +147,7 @@ class Receiver:
         self._send = send
         self._install = install
         self._outdated = outdated
+        self._make_room = make_room
         self._off = off
         self._file: tuple[int, int, int | None] | None = None  # index, size and checksum
         self._offset = 0  # how much of it is here
@@ -176,7 +178,7 @@ class Receiver:
         def done(failure: BaseException | None) -> None:
             self.failure = failure
             if failure is not None:
-                self._file, self._verifying = None, False
+                self._give_up(failure)
             elif complete:
                 self._verify(member, index)
             else:
@@ -202,5 +204,17 @@ class Receiver:
                 self._outdated(failure.level)
             elif isinstance(failure, Damaged):
                 self._send(member, {"type": "snapshot_damaged", "index": index})
+            else:
+                self._give_up(failure)
 
         self._worker.submit(read, done)
+
+    def _give_up(self, failure: BaseException | None) -> None:
+        """The leader begins again. The journal is not written meanwhile, and so does not find that the disk is full."""
+        self._file, self._verifying = None, False
+        if is_full(failure):
+            self._worker.submit(self._discard, lambda _failure: None)
+            self._make_room()
+
+    def _discard(self) -> None:
+        discard(self._disk, RECEIVED)

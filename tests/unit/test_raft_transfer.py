@@ -1,11 +1,14 @@
 """A majority that hangs on a voter which needs a snapshot: it gets there, however long that takes."""
 
+import errno
 from collections.abc import Callable, Collection
 
 import pytest
 
 from lxdnode.raft import transfer
+from lxdnode.raft.disk import is_full
 from tests.harness.changes import raise_counter
+from tests.harness.disks import MemoryDisk
 from tests.harness.inhabitants import Member
 from tests.harness.simulation import World
 
@@ -75,3 +78,49 @@ def test_it_gets_there_and_would_not_without_the_rule(rule: str, schedule: Calla
     schedule(())
     with pytest.raises(AssertionError):
         schedule((rule,))
+
+
+def _leave_room(disk: MemoryDisk, room: int, monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:
+    """The disk takes so many more bytes, and those that are freed. Gives what tells how many are left."""
+    size, append = sum(map(disk.size, disk.names())) + room, disk.append
+
+    def left() -> int:
+        return size - sum(map(disk.size, disk.names()))
+
+    def limited(name: str, data: bytes) -> None:
+        fitting = data[: left()]
+        append(name, fitting)
+        if fitting != data:
+            raise OSError(errno.ENOSPC, "no space left on device")
+
+    monkeypatch.setattr(disk, "append", limited)
+    return left
+
+
+def _back_with_little_room(monkeypatch: pytest.MonkeyPatch, changes: int) -> tuple[World, Member, Callable[[], int]]:
+    """As `_back_after_long`, with room for the journal but not for the snapshot, and a history of so many changes."""
+    monkeypatch.setattr(transfer, "CHUNK", 2000)
+    world = World(seed=2)
+    leader = world.lead(3)
+    late, dead = (world.members[number] for number in world.members if number != leader.number)
+    for number in range(changes + 150):
+        if number == changes:
+            world.run(2)
+            world.kill(late.number)
+        world.commit(leader.number, raise_counter(leader.running.state, leader.number, "c"))
+    world.kill(dead.number)
+    world.start(late.number)
+    return world, late, _leave_room(late.disk, 5000, monkeypatch)
+
+
+def test_the_history_makes_room_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, late, _left = _back_with_little_room(monkeypatch, 600)
+    assert world.run(60, lambda: bool(world.installed[late.number])), "it never gets its snapshot"
+    world.commit(late.number, raise_counter(late.running.state, late.number, "together"))
+
+
+def test_one_that_does_not_fit_gives_the_room_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, late, left = _back_with_little_room(monkeypatch, 0)
+    assert world.run(10, lambda: is_full(late.running.receiver.failure))
+    world.run(1)
+    assert left() >= 4000
