@@ -147,8 +147,9 @@ def _archived(index: int, change: Transaction, applied: Applied) -> Archived:
 
 
 def _write_history(disk: Disk, contents: Contents, last: Chunk) -> None:
-    """The history of the store before, and the change that ended it."""
+    """The history of the store before, which may reach further than its journal, and the change that ended it."""
     files = archive.Files(disk)
-    before = archive.forwards(contents.disk, 0) if contents.disk else iter(())
+    pages = archive.forwards(contents.disk, 0) if contents.disk else iter(())
+    before = (archive.clip(page, 0, contents.state.index) for page in pages)
     for chunks in chain(before, [[*contents.tail, last]]):
         files.write(deque(chunks), sync=True)

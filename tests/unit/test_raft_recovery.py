@@ -1,11 +1,12 @@
 """The store apart from its cluster: read while in use, backed up, and carried over into a new epoch."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import trio
 
-from lxdnode.raft import recovery
+from lxdnode.raft import archive, recovery
 from lxdnode.raft.errors import NotProposed, OutcomeUnknown, Superseded
 from lxdnode.raft.framing import Damaged
 from lxdnode.raft.log import Log
@@ -71,6 +72,22 @@ async def test_a_new_epoch_keeps_everything_and_is_writable_by_its_one_voter(tmp
         await log.commit(put(log.state, "later", b"1"))
         assert log.position() > contents.position
         nursery.cancel_scope.cancel()
+
+
+async def test_a_new_epoch_has_no_history_of_entries_that_its_journal_lacked(tmp_path: Path) -> None:
+    """A follower applies what others have committed, and may write its history before its journal."""
+    async with trio.open_nursery() as nursery:
+        log = await filled(tmp_path / "raft", nursery, 2)
+        behind = recovery.read(tmp_path / "raft")
+        for name in ("lost", "too"):
+            await log.commit(put(log.state, name, b""))
+        nursery.cancel_scope.cancel()
+    recovery.renew(tmp_path / "new", replace(behind, tail=()), 2, put(behind.state, "renewed", b"yes"))
+    disk = recovery.read(tmp_path / "new").disk
+    assert disk is not None
+    chunks = [chunk for page in archive.forwards(disk, 0) for chunk in page]
+    names = [name for chunk in chunks for one in chunk.entries for _table, _group, name in one.change().keys]
+    assert names[-3:] == ["d0", "d1", "renewed"]
 
 
 async def test_a_change_that_does_not_fit_the_state_begins_no_epoch(tmp_path: Path) -> None:
