@@ -207,8 +207,12 @@ class Files:
     def _publish(self, first: Chunk, data: bytes) -> str:
         name = f"{_PREFIX}{first.after:016d}-{int(first.at):012d}"
         self._disk.remove(_UNFINISHED)
-        self._disk.append(_UNFINISHED, data)
-        self._disk.publish(_UNFINISHED, name)
+        try:
+            self._disk.append(_UNFINISHED, data)
+            self._disk.publish(_UNFINISHED, name)
+        except OSError:
+            discard(self._disk, _UNFINISHED)  # it may have filled the disk
+            raise
         return name
 
     def _drop(self, before: float) -> None:

@@ -2,6 +2,7 @@
 
 Owns the trio side of the archive; refuses to fetch anything, and to know what the documents mean."""
 
+import errno
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
@@ -9,17 +10,18 @@ import trio
 
 from lxdnode.raft import archive
 from lxdnode.raft.archive import Archive, Chunk
-from lxdnode.raft.disk import Disk
+from lxdnode.raft.disk import Directory, Disk
 from lxdnode.raft.worker import Worker
 
 T = TypeVar("T")
 FLUSH_LIMIT = 2.0
+SPARE = 64 * 1024 * 1024  # with fewer free bytes no gap is filled: it may be what a full disk has given up
 
 
 class Past:
     """The history of one log. `wake` makes the driver step."""
 
-    def __init__(self, disk: Disk, kept: Archive, worker: Worker, wake: Callable[[], None]) -> None:
+    def __init__(self, disk: Directory, kept: Archive, worker: Worker, wake: Callable[[], None]) -> None:
         self._disk = disk
         self._archive = kept
         self._worker = worker
@@ -46,7 +48,9 @@ class Past:
 
     async def insert(self, chunks: Iterable[Chunk]) -> None:
         """Fill a gap with chunks that follow each other, from another member. OSError when the disk does not take
-        them."""
+        them, or is nearly full."""
+        if self._disk.free < SPARE:
+            raise OSError(errno.ENOSPC, "this member has too little room for it")
         kept = list(chunks)
         await self._do(lambda: self._archive.files.insert(kept))
 
