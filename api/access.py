@@ -67,6 +67,8 @@ _ORDINARY, _MEMBERS, _GUESTS, _GUESTS_OF_ONE_ADDRESS = 32, 64, 8, 2
 """How many requests of each kind of client are in work at a time."""
 MOST_STRANGERS = 512
 """Their connections at a time, those in their handshake included."""
+MOST_WAITING = 1024
+"""Connections whose handshake has not begun. The last of them waits about as long as a member does for another."""
 
 
 class Slots:
@@ -139,15 +141,17 @@ def neighbourhood(host: str) -> str:
 class Strangers:
     """The connections of clients that nobody trusts yet, the oldest first: they cost memory and descriptors."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, are_waiting: bool = False) -> None:
+        """`are_waiting`: for their handshake. Then the newest are in the way: a queue must keep its head."""
         self._hosts: dict[trio.CancelScope, str] = {}
+        self._are_waiting = are_waiting
 
     @contextmanager
     def hold(self, host: str) -> Iterator[trio.CancelScope]:
         """Counts a connection from `host` while the block runs, which ends early when it is in the way."""
         with trio.CancelScope() as scope:
             self._hosts[scope] = neighbourhood(host)
-            if len(self._hosts) > MOST_STRANGERS:
+            if len(self._hosts) > (MOST_WAITING if self._are_waiting else MOST_STRANGERS):
                 self._end_one()
             try:
                 yield scope
@@ -159,8 +163,9 @@ class Strangers:
         self._hosts.pop(scope, None)
 
     def _end_one(self) -> None:
-        """Ends the oldest connection of the neighbourhood that has the most: who is there once is not in the way."""
+        """Ends a connection of the neighbourhood that has the most: who is there once is not in the way."""
         [(crowded, _count)] = Counter(self._hosts.values()).most_common(1)
-        oldest = next(scope for scope, host in self._hosts.items() if host == crowded)
-        self.let_go(oldest)
-        oldest.cancel()
+        scopes = reversed(self._hosts) if self._are_waiting else iter(self._hosts)
+        chosen = next(scope for scope in scopes if self._hosts[scope] == crowded)
+        self.let_go(chosen)
+        chosen.cancel()

@@ -53,6 +53,25 @@ _OWN_NAME = OWN_NAME.encode()
 OnRaft = Callable[[trio.abc.Stream, Peer], Awaitable[None]]
 
 
+class _Queue:
+    """The handshakes of one address on their way to the threads."""
+
+    def __init__(self, threads: trio.CapacityLimiter) -> None:
+        self._threads = threads
+        self._turns = trio.Semaphore(THREADS)
+        self._door = trio.Lock()
+
+    async def enter(self) -> None:
+        """Lets in one new connection for each round of steps. More would end the older ones before they are through."""
+        async with self._door, self._turns:
+            pass
+
+    async def compute(self, step: Callable[[], str]) -> str:
+        """Runs a step in a thread, when it has its turn."""
+        async with self._turns:
+            return await trio.to_thread.run_sync(step, limiter=self._threads)
+
+
 class TlsListener:
     """Accepts on any number of addresses, once it runs."""
 
@@ -61,8 +80,8 @@ class TlsListener:
         self._server: Server
         self._on_raft: OnRaft
         self._threads = trio.CapacityLimiter(THREADS)
-        self._turns: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
-        self._strangers = Strangers()
+        self._queues: WeakValueDictionary[str, _Queue] = WeakValueDictionary()
+        self._strangers, self._waiting = Strangers(), Strangers(are_waiting=True)
         self._accepting: dict[str, trio.CancelScope] = {}
         self._nursery: trio.Nursery | None = None
         self._authority = authority
@@ -138,35 +157,37 @@ class TlsListener:
         try:
             host, port = accepted.getpeername()[:2]
             notice_death(accepted)
-            with self._strangers.hold(host) as scope:
-                if not await self._shake_hands(stream, host):
-                    return
-                peer = self._peer(stream.certificate, f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
-                if self._server.trusts(peer):
-                    self._strangers.let_go(scope)
-                if stream.protocol == RAFT:
-                    await self._on_raft(stream, peer)
-                else:
-                    await self._server.serve(stream, peer, partial(self._strangers.let_go, scope))
+            queue = self._queues.setdefault(neighbourhood(host), _Queue(self._threads))
+            with self._waiting.hold(host) as waiting:
+                await queue.enter()
+            if not waiting.cancel_called:
+                await self._converse(stream, queue, host, port)
         except OSError as error:
             logger.debug("a client has gone before it was served", error=str(error))
         finally:
             await trio.aclose_forcefully(stream)
 
-    async def _shake_hands(self, stream: TLSStream, host: str) -> bool:
+    async def _converse(self, stream: TLSStream, queue: _Queue, host: str, port: int) -> None:
+        with self._strangers.hold(host) as scope:
+            if not await self._shake_hands(stream, queue):
+                return
+            peer = self._peer(stream.certificate, f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+            if self._server.trusts(peer):
+                self._strangers.let_go(scope)
+            if stream.protocol == RAFT:
+                await self._on_raft(stream, peer)
+            else:
+                await self._server.serve(stream, peer, partial(self._strangers.let_go, scope))
+
+    async def _shake_hands(self, stream: TLSStream, queue: _Queue) -> bool:
         """Whether TLS stands. What a client sends instead of TLS is its own fault, and no news."""
-        turns = self._turns.setdefault(neighbourhood(host), trio.Semaphore(THREADS))
         try:
             with trio.fail_after(HANDSHAKE_TIMEOUT):
-                await stream.do_handshake(partial(self._compute, turns))
+                await stream.do_handshake(queue.compute)
         except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError) as error:
             logger.debug("no TLS connection", error=str(error))
             return False
         return True
-
-    async def _compute(self, turns: trio.Semaphore, function: Callable[[], str]) -> str:
-        async with turns:
-            return await trio.to_thread.run_sync(function, limiter=self._threads)
 
     def _peer(self, certificate: bytes, address: str) -> Peer:
         signed = self._authority is None or (bool(certificate) and is_signed(certificate, self._authority))

@@ -5,6 +5,7 @@ import datetime
 import socket
 import ssl
 import time
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
@@ -135,6 +136,32 @@ async def test_the_handshakes_of_one_address_hold_up_no_other(tmp_path: Path, mo
             crowd.enter_context(socket.create_connection((host, port), source_address=("127.0.0.2", 0)))
         with trio.fail_after(2):
             assert (await (await site.dial()).ask("GET", "/")).status == 200
+
+
+async def test_a_crowd_from_one_address_does_not_end_a_handshake_from_there(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each account of a member's host has its address. The crowd comes again as soon as it is sent away."""
+
+    async def press(address: tuple[str, int]) -> None:
+        while True:
+            with suppress(OSError, trio.BrokenResourceError):
+                async with await trio.open_tcp_stream(*address) as stream:
+                    await stream.receive_some()
+
+    def dear(stream: TLSStream, shake: Callable[[TLSStream], str] = TLSStream._shake) -> str:
+        time.sleep(0.01)
+        return shake(stream)
+
+    monkeypatch.setattr("lxdnode.api.access.MOST_STRANGERS", 100)
+    monkeypatch.setattr(TLSStream, "_shake", dear)
+    async with alone(tmp_path) as site, trio.open_nursery() as crowd:
+        for _ in range(150):
+            crowd.start_soon(press, parse_address(min(site.network.addresses)))
+        for _ in range(3):
+            with trio.fail_after(20):
+                assert (await (await site.dial()).ask("GET", "/")).status == 200
+        crowd.cancel_scope.cancel()
 
 
 async def test_accepting_goes_on_while_handshakes_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
