@@ -50,7 +50,9 @@ def test_a_function_is_lent_with_its_settings_and_comes_back_whole(card: str, tm
         (nic,) = NIC.start(Plug("eth0", entry | more, {}, directory))
         assert isinstance(nic, Nic)
         guest = subprocess.Popen(["unshare", "--net", "sh", "-c", "echo; exec sleep 600"], stdout=subprocess.PIPE)
-        assert guest.stdout and guest.stdout.read(1)
+        assert guest.stdout
+        with guest.stdout as said:
+            assert said.read(1)
         links.attach(nic, guest.pid)
         return nic, guest
 
