@@ -4,6 +4,7 @@ Owns its files, which nobody waits for: what a crash takes of them is written ag
 hole (a snapshot was installed, the disk was full) shows as a chunk that does not begin where the one before ends."""
 
 import contextlib
+import errno
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
@@ -103,26 +104,30 @@ def _began(name: str) -> float:
     return float(name.split("-")[2])
 
 
-def _read(disk: Disk, name: str) -> bytes:
+def _read(disk: Disk, name: str, lenient: bool) -> bytes:
     try:
         return disk.read(name)
     except FileNotFoundError:
         return b""  # it was too old, and was removed since the directory was read
+    except OSError as error:
+        if lenient and error.errno == errno.EIO:
+            return b""
+        raise
 
 
-def forwards(disk: Disk, after: int) -> Iterator[list[Chunk]]:
-    """What is known behind an index, a segment at a time, the oldest first."""
+def forwards(disk: Disk, after: int, *, lenient: bool = False) -> Iterator[list[Chunk]]:
+    """What is known behind an index, a segment at a time, the oldest first. `lenient`: one that rots is a hole."""
     for name, following in pairwise([*_names(disk), ""]):
         if following and _after(following) <= after:
             continue
-        if found := [chunk for chunk in decode(_read(disk, name)) if chunk.index > after]:
+        if found := [chunk for chunk in decode(_read(disk, name, lenient)) if chunk.index > after]:
             yield found
 
 
-def backwards(disk: Disk) -> Iterator[list[Chunk]]:
+def backwards(disk: Disk, *, lenient: bool = False) -> Iterator[list[Chunk]]:
     """All that is known, a segment at a time, the newest first."""
     for name in reversed(_names(disk)):
-        yield list(decode(_read(disk, name)))
+        yield list(decode(_read(disk, name, lenient)))
 
 
 def gaps(disk: Disk, last: int) -> list[tuple[int, int]]:

@@ -14,7 +14,7 @@ import msgspec
 
 from lxdnode.raft import archive, segments, snapshot
 from lxdnode.raft.archive import Archived, Chunk
-from lxdnode.raft.disk import Directory, Disk
+from lxdnode.raft.disk import Directory, Disk, is_full
 from lxdnode.raft.framing import Damaged, NewerFormat
 from lxdnode.raft.journal import Head, Identity, Journal
 from lxdnode.raft.snapshot import UNFINISHED, SnapshotHead, name_of
@@ -80,7 +80,7 @@ def read(directory: Path) -> Contents:
     if (found := snapshot.load(disk, journal)) is not None:
         _name, head, state = found
         journal.align(head.index, head.term, head.members)
-    known = max((chunk.index for chunk in next(archive.backwards(disk), [])), default=0)
+    known = next((page[-1].index for page in archive.backwards(disk, lenient=True) if page), 0)
     after, at, told = max(known, state.index), 0.0, list[Archived]()
     for command, applied in _replay(journal, state):
         state, at = applied.state, max(at, applied.at)
@@ -136,8 +136,8 @@ def renew(target: Path, contents: Contents, epoch: int, change: Transaction) -> 
         for frame in snapshot.encode(SnapshotHead(identity, index, term, members, applied.state.level), applied.state):
             disk.append(UNFINISHED, frame)
         disk.publish(UNFINISHED, name_of(index))
-        _write_history(disk, contents, Chunk(index - 1, index, change.at, (_archived(index, change, applied),)))
         segments.Segments.create(disk, Head(identity, index, term, members, term, None))
+        _write_history(disk, contents, Chunk(index - 1, index, change.at, (_archived(index, change, applied),)))
     finally:
         disk.close()
 
@@ -149,7 +149,19 @@ def _archived(index: int, change: Transaction, applied: Applied) -> Archived:
 def _write_history(disk: Disk, contents: Contents, last: Chunk) -> None:
     """The history of the store before, which may reach further than its journal, and the change that ended it."""
     files = archive.Files(disk)
-    pages = archive.forwards(contents.disk, 0) if contents.disk else iter(())
+    pages = archive.forwards(contents.disk, 0, lenient=True) if contents.disk else iter(())
     before = (archive.clip(page, 0, contents.state.index) for page in pages)
     for chunks in chain(before, [[*contents.tail, last]]):
-        files.write(deque(chunks), sync=True)
+        _write_what_fits(files, deque(chunks))
+
+
+def _write_what_fits(files: archive.Files, chunks: deque[Chunk]) -> None:
+    """On a full disk the oldest goes, else these: the store before is kept, and has all of it."""
+    for _ in range(2):
+        try:
+            files.write(chunks, sync=True)
+            return
+        except OSError as error:
+            if not is_full(error):
+                raise
+            files.shed()

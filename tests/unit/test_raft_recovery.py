@@ -1,5 +1,6 @@
 """The store apart from its cluster: read while in use, backed up, and carried over into a new epoch."""
 
+import errno
 from dataclasses import replace
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 import trio
 
 from lxdnode.raft import archive, recovery
+from lxdnode.raft.disk import Directory
 from lxdnode.raft.errors import NotProposed, OutcomeUnknown, Superseded
 from lxdnode.raft.framing import Damaged
 from lxdnode.raft.log import Log
@@ -88,6 +90,48 @@ async def test_a_new_epoch_has_no_history_of_entries_that_its_journal_lacked(tmp
     chunks = [chunk for page in archive.forwards(disk, 0) for chunk in page]
     names = [name for chunk in chunks for one in chunk.entries for _table, _group, name in one.change().keys]
     assert names[-3:] == ["d0", "d1", "renewed"]
+
+
+async def _is_renewed(tmp_path: Path, nursery: trio.Nursery) -> Log:
+    """The store in `raft` begins a new epoch, which has its documents and takes a change."""
+    contents = recovery.read(tmp_path / "raft")
+    recovery.renew(tmp_path / "new", contents, 2, put(contents.state, "renewed", b"yes"))
+    log = Log.open(tmp_path / "new")
+    await nursery.start(log.run)
+    assert log.state.get("things", "", "d1") is not None
+    assert isinstance(await log.commit(put(log.state, "later", b"1")), Committed)
+    return log
+
+
+@pytest.mark.parametrize("after", [0, 99])
+async def test_a_bad_sector_in_the_history_stops_no_recovery(tmp_path: Path, nursery: trio.Nursery, after: int) -> None:
+    async with trio.open_nursery() as before:
+        await filled(tmp_path / "raft", before, 2)
+        before.cancel_scope.cancel()
+    (tmp_path / "raft" / f"history-{after:016d}-0").symlink_to("/proc/self/mem")  # its first byte gives EIO
+    log = await _is_renewed(tmp_path, nursery)
+    told = await log.past.read(lambda disk: [chunk for page in archive.forwards(disk, 0) for chunk in page])
+    assert [one.index for chunk in told for one in chunk.entries] == [2, 4, 5, 6, 8]
+
+
+async def test_a_recovery_needs_no_room_for_a_copy_of_the_history(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with trio.open_nursery() as before:
+        log = await filled(tmp_path / "raft", before, 2)
+        for number in range(100):
+            await log.commit(put(log.state, "large", bytes([number]) * 100_000))
+        before.cancel_scope.cancel()
+    append = Directory.append
+
+    def limited(disk: Directory, name: str, data: bytes) -> None:
+        if sum(map(disk.size, disk.names())) + len(data) > 10_000_000:
+            raise OSError(errno.ENOSPC, "no space left on device")
+        append(disk, name, data)
+
+    monkeypatch.setattr(Directory, "append", limited)
+    log = await _is_renewed(tmp_path, nursery)
+    assert [after for after, _until in await log.past.gaps()] == [archive.BEGINNING], "the oldest part is left out"
 
 
 async def test_a_change_that_does_not_fit_the_state_begins_no_epoch(tmp_path: Path) -> None:
