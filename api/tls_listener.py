@@ -8,8 +8,9 @@ Raft: ALPN says which of the two gets the stream."""
 import errno
 import ipaddress
 import socket
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from functools import partial
+from itertools import count
 from typing import cast
 from weakref import WeakValueDictionary
 
@@ -46,6 +47,8 @@ HANDSHAKE_TIMEOUT = 10.0
 THREADS = 2
 """Handshakes computed at a time: 64 at once had held the loop for 65 ms. One address has no more in the queue for them.
 Rejected: a pause in accepting while that is long. Whoever keeps it long then fills the kernel's, for everybody."""
+_STEPS = 6
+"""Steps of a handshake that go before new connections of its address. Most have three; each read makes one."""
 TRIES, PAUSE = 10, 0.1
 """How often a bind is tried while something is still there, and the seconds between (spec/security.md 1)."""
 
@@ -66,8 +69,10 @@ class _Queue:
         async with self._door, self._turns:
             pass
 
-    async def compute(self, step: Callable[[], str]) -> str:
-        """Runs a step in a thread, when it has its turn."""
+    async def compute(self, numbers: Iterator[int], step: Callable[[], str]) -> str:
+        """Runs a step in a thread, when it has its turn. `numbers` counts those of its handshake."""
+        if next(numbers) >= _STEPS:
+            await self.enter()
         async with self._turns:
             return await trio.to_thread.run_sync(step, limiter=self._threads)
 
@@ -183,7 +188,7 @@ class TlsListener:
         """Whether TLS stands. What a client sends instead of TLS is its own fault, and no news."""
         try:
             with trio.fail_after(HANDSHAKE_TIMEOUT):
-                await stream.do_handshake(queue.compute)
+                await stream.do_handshake(partial(queue.compute, count()))
         except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError) as error:
             logger.debug("no TLS connection", error=str(error))
             return False

@@ -164,6 +164,36 @@ async def test_a_crowd_from_one_address_does_not_end_a_handshake_from_there(
         crowd.cancel_scope.cancel()
 
 
+async def test_handshakes_that_come_byte_by_byte_do_not_keep_their_address_waiting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each byte is a step, and one new connection got in for each round of them."""
+    steps = 0
+
+    async def trickle(address: tuple[str, int]) -> None:
+        with suppress(trio.BrokenResourceError):
+            async with await trio.open_tcp_stream(*address) as stream:
+                await stream.send_all(b"\x16\x03\x01\x3f\x00")
+                while True:
+                    await stream.send_all(b"\x01")
+                    await trio.sleep(0.005)
+
+    def counted(stream: TLSStream, shake: Callable[[TLSStream], str] = TLSStream._shake) -> str:
+        nonlocal steps
+        steps += 1
+        time.sleep(0.002)
+        return shake(stream)
+
+    monkeypatch.setattr(TLSStream, "_shake", counted)
+    async with alone(tmp_path) as site, trio.open_nursery() as crowd:
+        for _ in range(60):
+            crowd.start_soon(trickle, parse_address(min(site.network.addresses)))
+        await trio.sleep(0.1)
+        assert (await (await site.dial()).ask("GET", "/")).status == 200
+        crowd.cancel_scope.cancel()
+    assert steps < 60 * 10
+
+
 async def test_accepting_goes_on_while_handshakes_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Those that wait in the kernel cannot be ended to make room for others."""
     monkeypatch.setattr("lxdnode.api.access.MOST_STRANGERS", 50)
