@@ -21,6 +21,8 @@ from lxdnode.raft.snapshot import UNFINISHED, SnapshotHead, name_of
 from lxdnode.raft.state import Applied, State, apply
 from lxdnode.raft.transaction import LEVEL, Members, Transaction, encode, level_of, pack, unpack
 
+SPARE = 8 * 1024 * 1024  # bytes that the copy of the history leaves free: the new epoch must take changes
+
 
 @dataclass(frozen=True, order=True, slots=True)
 class Position:
@@ -146,22 +148,23 @@ def _archived(index: int, change: Transaction, applied: Applied) -> Archived:
     return Archived(index, pack([encode(change)], change.level), applied.replaced)
 
 
-def _write_history(disk: Disk, contents: Contents, last: Chunk) -> None:
+def _write_history(disk: Directory, contents: Contents, last: Chunk) -> None:
     """The history of the store before, which may reach further than its journal, and the change that ended it."""
     files = archive.Files(disk)
     pages = archive.forwards(contents.disk, 0, lenient=True) if contents.disk else iter(())
     before = (archive.clip(page, 0, contents.state.index) for page in pages)
     for chunks in chain(before, [[*contents.tail, last]]):
-        _write_what_fits(files, deque(chunks))
+        _write_what_fits(disk, files, deque(chunks))
 
 
-def _write_what_fits(files: archive.Files, chunks: deque[Chunk]) -> None:
-    """On a full disk the oldest goes, else these: the store before is kept, and has all of it."""
+def _write_what_fits(disk: Directory, files: archive.Files, chunks: deque[Chunk]) -> None:
+    """On a nearly full disk the oldest goes, else these: the store before is kept, and has all of it."""
     for _ in range(2):
         try:
-            files.write(chunks, sync=True)
-            return
+            if disk.free >= SPARE + sum(len(archive.encode(chunk)) for chunk in chunks):
+                files.write(chunks, sync=True)
+                return
         except OSError as error:
             if not is_full(error):
                 raise
-            files.shed()
+        files.shed()

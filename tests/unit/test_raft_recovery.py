@@ -134,6 +134,18 @@ async def test_a_recovery_needs_no_room_for_a_copy_of_the_history(
     assert [after for after, _until in await log.past.gaps()] == [archive.BEGINNING], "the oldest part is left out"
 
 
+async def test_the_copy_of_the_history_leaves_the_new_epoch_room_for_changes(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with trio.open_nursery() as before:
+        log = await filled(tmp_path / "raft", before, 2)
+        for number in range(10):
+            await log.commit(put(log.state, "large", bytes([number]) * 100_000))
+        before.cancel_scope.cancel()
+    monkeypatch.setattr(Directory, "free", property(lambda disk: 2_500_000 - sum(map(disk.size, disk.names()))))
+    await _is_renewed(tmp_path, nursery)
+
+
 async def test_a_change_that_does_not_fit_the_state_begins_no_epoch(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         await filled(tmp_path / "raft", nursery, 2)
