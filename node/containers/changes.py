@@ -5,9 +5,10 @@ Owns which of the two it is; the pool shuts this host out of volumes that were t
 
 import structlog
 
+from lxdnode.node.containers import names
 from lxdnode.node.containers.intents import MOVES
 from lxdnode.node.containers.lifecycle import Lifecycle
-from lxdnode.node.containers.records import CONTAINERS, KIND, Container
+from lxdnode.node.containers.records import CONTAINERS, Container
 from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.storage.storage import Storage
@@ -44,7 +45,7 @@ class ContainerChanges:
         """Ends all here that is another member's by now. It goes by what is in use: a container may have got another
         name where it is, or have been deleted. DriverError when a volume cannot be let go."""
         for pool, name in self._storage.shared.containers():
-            id = self._node.store.view().find(KIND, name)
+            id = names.bearer(self._node.store.view(), name)  # A volume has its new name before the document.
             if self._may_be_lost(id):
                 async with self._node.locks.hold(id or name, "move"):
                     # One without a document may have lost that alone, and go on here (lxd-node adopt).

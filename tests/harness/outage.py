@@ -108,6 +108,7 @@ class Outage:
     def faults(self, cases: dict[Case, bool]) -> Iterator[str]:
         """What does not hold, in words. `cases`: whether each was acknowledged. Nothing is left afterwards."""
         server = self._server
+        yield from (line for line in server.output().splitlines() if "another member has taken over" in line)
         yield from self._on_the_host()
         volumes = [volume for pool in (*self._pools, ASIDE) for volume in listed(server, pool)]
         for case, is_done in cases.items():
