@@ -189,9 +189,11 @@ async def test_it_is_found_again_by_a_scan(runtime: RuntimeHost) -> None:
 
 _FREEZE_ONE = """\
 mount -t cgroup -o freezer none /mnt && mkdir /mnt/x || exit 1
-sleep 100 >/dev/null 2>&1 &
+exec >/dev/null 2>&1
+sleep 100 &
 echo $! >/mnt/x/cgroup.procs && echo FROZEN >/mnt/x/freezer.state
 """
+"""The output is closed before the fork: the child may be frozen before it has done anything, and would keep it open."""
 
 
 async def test_an_init_that_ends_for_ever_has_not_the_groups_of_the_host(runtime: RuntimeHost) -> None:
