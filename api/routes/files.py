@@ -102,6 +102,7 @@ async def write_file(call: Call) -> Response:
     kind, write = call.headers.get("x-lxd-type", "") or "file", call.headers.get("x-lxd-write", "") or "overwrite"
     if write not in ("overwrite", "append"):
         raise Invalid(f"Bad file write mode: {write}")
+    check_kept(call.node, call.parts.containers.runner, here)
     try:
         if kind == "file":
             await _write(call, here, path, attributes, write == "append")
@@ -166,6 +167,7 @@ async def delete_file(call: Call) -> Response:
     """Removes a file, a link or an empty directory."""
     here = await find_here(call)
     path = _path(call)
+    check_kept(call.node, call.parts.containers.runner, here)
     try:
         await _in_root(call, here, lambda root: root.delete(path))
     except (FileNotFoundError, NotADirectoryError):

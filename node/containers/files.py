@@ -25,8 +25,8 @@ def open_root(node: Node, runner: Runner, id: str) -> Root:
 
 
 def check_kept(node: Node, runner: Runner, found: Expanded) -> None:
-    """NodeError when what was just written into the files of a container, as it was `found`, may not come along where
-    it moves to. Of one that runs on, all that differs is sent later."""
+    """NodeError when what is written into the files of a container, as it was `found`, may not come along where it
+    moves to. Of one that runs on, all that differs is sent later. Ask afterwards, and before: a change fails a move."""
     old, new, live = found.container, node.store.view().get(CONTAINERS, found.id), runner.live(found.id)
     has_stayed = new is not None and (new.member, new.pool) == (old.member, old.pool)
     if not has_stayed or (new and new.phase == "moving" and (live is None or live.is_frozen)):

@@ -135,3 +135,5 @@ def test_files_that_were_written_while_it_moved_are_there(cluster: Cluster, name
     acknowledged = {number for number, (status, _) in answers.items() if status == 200}
     assert acknowledged - set(cluster[1].get(files)) == set()
     assert any(b"is on its way to another place" in body for _, body in answers.values())
+    in_vain = set(cluster[1].get(files)) & (answers.keys() - acknowledged)
+    assert len(in_vain) <= 1, "only the one that was under way: tar fails on what changes while it reads"
