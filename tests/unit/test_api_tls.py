@@ -24,6 +24,7 @@ from lxdnode.node.wire.keypair import KeyPair, make
 from lxdnode.node.wire.tls import TLSStream
 from tests.harness.api import alone, client_context, free_port
 from tests.harness.certificates import authority, issued, pair_of_odd_version
+from tests.harness.logs import within
 
 
 async def test_a_client_is_known_by_its_certificate_whoever_signed_it(tmp_path: Path) -> None:
@@ -188,7 +189,7 @@ async def test_handshakes_that_come_byte_by_byte_do_not_keep_their_address_waiti
     async with alone(tmp_path) as site, trio.open_nursery() as crowd:
         for _ in range(60):
             crowd.start_soon(trickle, parse_address(min(site.network.addresses)))
-        await trio.sleep(0.1)
+        await within(10, lambda: steps >= 60)
         assert (await (await site.dial()).ask("GET", "/")).status == 200
         crowd.cancel_scope.cancel()
     assert steps < 60 * 10

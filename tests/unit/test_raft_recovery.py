@@ -114,14 +114,19 @@ async def test_a_bad_sector_in_the_history_stops_no_recovery(tmp_path: Path, nur
     assert [one.index for chunk in told for one in chunk.entries] == [2, 4, 5, 6, 8]
 
 
+async def _leave_history(tmp_path: Path, changes: int) -> None:
+    """A store at rest, with so many changes of 100 kB."""
+    async with trio.open_nursery() as nursery:
+        log = await filled(tmp_path / "raft", nursery, 2)
+        for number in range(changes):
+            await log.commit(put(log.state, "large", bytes([number]) * 100_000))
+        nursery.cancel_scope.cancel()
+
+
 async def test_a_recovery_needs_no_room_for_a_copy_of_the_history(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with trio.open_nursery() as before:
-        log = await filled(tmp_path / "raft", before, 2)
-        for number in range(100):
-            await log.commit(put(log.state, "large", bytes([number]) * 100_000))
-        before.cancel_scope.cancel()
+    await _leave_history(tmp_path, 100)
     append = Directory.append
 
     def limited(disk: Directory, name: str, data: bytes) -> None:
@@ -137,11 +142,7 @@ async def test_a_recovery_needs_no_room_for_a_copy_of_the_history(
 async def test_the_copy_of_the_history_leaves_the_new_epoch_room_for_changes(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with trio.open_nursery() as before:
-        log = await filled(tmp_path / "raft", before, 2)
-        for number in range(10):
-            await log.commit(put(log.state, "large", bytes([number]) * 100_000))
-        before.cancel_scope.cancel()
+    await _leave_history(tmp_path, 10)
     monkeypatch.setattr(Directory, "free", property(lambda disk: 2_500_000 - sum(map(disk.size, disk.names()))))
     await _is_renewed(tmp_path, nursery)
 

@@ -1,0 +1,25 @@
+"""How long the stream of a member lasts that only others have vouched for."""
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from lxdnode.node.members.trust import Trust
+from tests.harness.logs import within
+
+
+@pytest.mark.parametrize("in_documents", [0, 4])
+async def test_a_key_counts_no_longer_than_somebody_says_so(
+    autojump_clock: trio.testing.MockClock, in_documents: int
+) -> None:
+    """Here for five seconds. Once the documents name it, nobody has to."""
+    log = SimpleNamespace(
+        vouched=lambda _key: 4 if trio.current_time() < 5 else 0, until=lambda condition: within(60, condition)
+    )
+    trust: Any = SimpleNamespace(_store=SimpleNamespace(log=log), member_of=lambda _key: in_documents)
+    with trio.move_on_after(30) as waited:
+        await Trust.until_disowned(trust, "new", 4)
+    assert waited.cancelled_caught is bool(in_documents) and trio.current_time() >= 5
