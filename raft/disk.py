@@ -115,7 +115,8 @@ class Directory:
     def free(self) -> int:
         """Bytes that this process can still write to the file system; endless for one that tells no size."""
         found = os.statvfs(self._directory)
-        return found.f_bfree * found.f_frsize if found.f_blocks else sys.maxsize
+        withheld = min(4096, found.f_blocks // 50)  # ext4 calls these blocks free, and does not give them even to root
+        return max(found.f_bavail, found.f_bfree - withheld) * found.f_frsize if found.f_blocks else sys.maxsize
 
     def names(self) -> list[str]:
         return os.listdir(self._directory)  # noqa: PTH208 - of a descriptor

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import POOL, PROFILE
-from tests.harness.daemons import Daemon
+from tests.harness.daemons import ApiError, Daemon
 from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 def small(directory: Path, request: pytest.FixtureRequest) -> Iterator[Daemon]:
     """A server whose state directory is a file system of its own."""
     daemon, file = Daemon(directory / request.param), directory / f"{request.param}.img"
-    daemon.directory.mkdir()
+    daemon.directory.mkdir(exist_ok=True)
     run("truncate", "--size=300M", str(file))
     run(f"mkfs.{request.param}", "-q", str(file))
     run("mount", "-o", "loop", str(file), str(daemon.directory))
@@ -50,3 +50,11 @@ def test_a_server_starts_on_a_full_file_system_and_stops_a_container(small: Daem
     small.start().wait_ready_without_quorum()
     small.put("/1.0/containers/c1/state", {"action": "stop", "force": True})
     assert small.get("/1.0/containers/c1/state")["status"] == "Stopped"
+
+
+@pytest.mark.parametrize("small", ["ext4", "xfs"], indirect=True)
+def test_a_full_file_system_is_known_before_a_change_is_on_its_way(small: Daemon) -> None:
+    """ext4 calls blocks free that it gives to nobody."""
+    fill(small)
+    with pytest.raises(ApiError, match="disk of this member is full"):
+        small.post("/1.0/profiles", {"name": "refused", "description": "x" * 20_000})
