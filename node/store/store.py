@@ -136,7 +136,10 @@ class Store:
             if draft.is_empty:
                 return answer
             id = transaction and _attempt_id(transaction, attempt)
-            outcome = await commit(draft.transaction(author, request, self.member, id))
+            change = draft.transaction(author, request, self.member, id)
+            outcome = await commit(change)
+            if transaction is not None and isinstance(outcome, Committed) and self._is_of_another(outcome, change):
+                raise _done(transaction, outcome)
             if isinstance(outcome, Expired) and transaction is not None:
                 raise _forgotten(transaction)
             if not isinstance(outcome, Conflict | Expired):
@@ -165,7 +168,13 @@ class Store:
             if outcome is None:
                 return
             if isinstance(outcome, Committed):
-                raise AlreadyDone(f"transaction {transaction} was committed at index {outcome.index}")
+                raise _done(transaction, outcome)
+
+    def _is_of_another(self, outcome: Committed, change: Transaction) -> bool:
+        """Whether it is sure that an earlier run of the rule, which was still on its way, was committed under this id:
+        the entry lacks a document of this run, such as one with a new id."""
+        since = self.log.changes_since(outcome.index - 1)
+        return bool(since and {(one.table, one.group, one.name) for one in change.writes}.difference(since[0].keys))
 
     async def _draft(self, rule: Callable[[Draft], T]) -> tuple[Draft, T]:
         """A draft and what the rule answered. What it writes is checked by the log, but that it refuses, or finds
@@ -294,6 +303,10 @@ def _attempt_id(transaction: str, attempt: int) -> str:
     """The id of each attempt under a client's id: an attempt that met a conflict has that as its recorded answer for
     ever, so the next one needs an id of its own, the same again when the client repeats the request."""
     return transaction if attempt == 0 else new_id(born_of(transaction), f"{transaction} {attempt}")
+
+
+def _done(transaction: str, outcome: Committed) -> AlreadyDone:
+    return AlreadyDone(f"transaction {transaction} was committed at index {outcome.index}")
 
 
 def _forgotten(transaction: str) -> Invalid:

@@ -1,6 +1,7 @@
 """Writes of the node that are repeated: what may have been done already is never done again."""
 
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -225,3 +226,22 @@ async def test_a_change_that_was_in_doubt_ends_at_a_conflict_also_when_the_leade
     with pytest.raises(Unavailable, match="in doubt"):
         await store.transact(lambda draft: draft.delete(PROFILES, "counter"), author="", request="", waits=True)
     assert _count(store.view().get(PROFILES, "counter")) == 2
+
+
+async def test_a_repeat_that_meets_the_first_on_its_way_gets_no_answer_that_was_never_stored(store: Store) -> None:
+    """Each run of a rule that creates something gives it another id."""
+    transaction, answers = store.new_id(), list[str]()
+
+    def create(draft: Draft) -> str:
+        id = store.new_id()
+        draft.put(PROFILES, id, Profile(name="new"))
+        return id
+
+    async def ask() -> None:
+        with suppress(AlreadyDone):
+            answers.append(await store.transact(create, author="test", request="create", transaction=transaction))
+
+    async with trio.open_nursery() as both:
+        both.start_soon(ask)
+        both.start_soon(ask)
+    assert answers == [id for id, _profile in store.view().all(PROFILES)]
