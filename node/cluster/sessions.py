@@ -126,8 +126,12 @@ class Sessions:
     async def begin(self, make: Callable[[Path], None]) -> Session:
         """A session on a store that `make` writes (in a thread) into the directory that it is given."""
         shutil.rmtree(self._other, ignore_errors=True)
-        await trio.to_thread.run_sync(make, self._other)
-        return await self._started(Log.open(self._other, self._dial))
+        try:
+            await trio.to_thread.run_sync(make, self._other)
+            return await self._started(Log.open(self._other, self._dial))
+        except Exception:
+            self.forget()  # It may have filled the disk.
+            raise
 
     def mark_old(self) -> None:
         """Says of the current store, before it is replaced and kept, that it is older than this host."""

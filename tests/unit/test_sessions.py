@@ -1,5 +1,6 @@
 """The store of a member and the one beside it, over the death of the daemon."""
 
+import errno
 from pathlib import Path
 
 import pytest
@@ -67,3 +68,14 @@ async def test_a_store_that_is_older_than_the_host_outlives_a_crash_in_a_leave(t
         await Sessions(tmp_path, nursery, _dial).open(own, first=False)
         nursery.cancel_scope.cancel()
     assert (tmp_path / f"{KEPT}1" / OLD).exists()
+
+
+async def test_a_store_that_could_not_be_written_gives_its_room_back(tmp_path: Path, nursery: trio.Nursery) -> None:
+    def make(target: Path) -> None:
+        target.mkdir()
+        (target / "snapshot.new").write_bytes(b"a part")
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with pytest.raises(OSError, match="No space"):
+        await Sessions(tmp_path, nursery, _dial).begin(make)
+    assert not (tmp_path / "raft.new").exists()
