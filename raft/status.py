@@ -11,7 +11,8 @@ from lxdnode.raft.transaction import Members
 class Status:
     """How this member sees the log. `missing` names the voters that a majority lacks; `needs_level` the level that
     stopped it from applying; `removed`: the others said that it is no member any more; `superseded`: the cluster was
-    recovered without it. `held`, as leader: up to which index each member has the log on its disk."""
+    recovered without it. `held`, as leader: up to which index each member has the log on its disk.
+    `disk_full`: it has no room for the journal, or had none for a snapshot that it still lacks."""
 
     member: int
     term: int
@@ -44,6 +45,6 @@ class Status:
             removed=driver.halt.removed,
             needs_level=driver.halt.needs_level,
             superseded=driver.halt.superseded,
-            disk_full=driver.disk_full,
+            disk_full=driver.disk_full or driver.receiver.unfit > core.applied,
             held={member: core.match(member) for member in journal.members.all},
         )

@@ -153,6 +153,7 @@ class Receiver:
         self._offset = 0  # how much of it is here
         self._verifying = False
         self.failure: BaseException | None = None
+        self.unfit = 0  # the index of the last one that the disk had no room for
 
     def on_chunk(self, member: int, message: Message) -> None:
         """Older programs send no checksum: what they sent in part is begun again."""
@@ -178,7 +179,7 @@ class Receiver:
         def done(failure: BaseException | None) -> None:
             self.failure = failure
             if failure is not None:
-                self._give_up(failure)
+                self._give_up(failure, index)
             elif complete:
                 self._verify(member, index)
             else:
@@ -205,14 +206,15 @@ class Receiver:
             elif isinstance(failure, Damaged):
                 self._send(member, {"type": "snapshot_damaged", "index": index})
             else:
-                self._give_up(failure)
+                self._give_up(failure, index)
 
         self._worker.submit(read, done)
 
-    def _give_up(self, failure: BaseException | None) -> None:
+    def _give_up(self, failure: BaseException | None, index: int) -> None:
         """The leader begins again. The journal is not written meanwhile, and so does not find that the disk is full."""
         self._file, self._verifying = None, False
         if is_full(failure):
+            self.unfit = index
             self._worker.submit(self._discard, lambda _failure: None)
             self._make_room()
 

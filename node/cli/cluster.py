@@ -78,6 +78,8 @@ def _reserve(answer: dict[str, Any]) -> str:
 def _trouble(answer: dict[str, Any]) -> Iterator[str]:
     """What needs a hand, a line each."""
     yield from filter(None, (answer["outdated"], answer["excluded"]))
+    if answer["store"]["disk_full"]:
+        yield "the disk of this member has no room for the store: make some below its state directory"
     if answer["certificate"] != "valid":
         yield f"the cluster's certificate: {answer['certificate']} (lxd-node cluster certificate)"
     for name, words in answer["wrong_clocks"].items():

@@ -1,4 +1,5 @@
-"""What is wrong with members, told by the one that leads: one is offline, or its clock is wrong.
+"""What is wrong with members, told by the one that leads: one is offline, or its clock is wrong. Of a full disk each
+tells itself.
 
 Owns the bound for clocks, and that each change is told once; refuses to act upon it. Raft measures, and nothing in the
 cluster is decided by a clock of the wall."""
@@ -34,6 +35,17 @@ async def watch_presence(node: Node, own: Log) -> None:
         for number in (known - offline) & ages.keys():
             logger.warning("a member is online again", member=name_of(node.store.view(), number))
         known = offline
+
+
+async def watch_room(own: Log) -> None:
+    """Warns once each time that this member's own store finds no room, until cancelled."""
+    was_full = False
+    while True:
+        await trio.sleep(LOOK)
+        is_full = own.status().disk_full
+        if is_full and not was_full:
+            logger.warning("the disk has no room for the store: make some below the state directory")
+        was_full = is_full
 
 
 async def watch_clocks(own: Log) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import trio
 
 from lxdnode.drivers.host.syncing import sync_folder
+from lxdnode.node.cluster import health
 from lxdnode.node.cluster.first import FIRST, first_transaction, new_cluster
 from lxdnode.node.durable import exchange, left_work, swap
 from lxdnode.node.members.members import OWN_PROGRAM
@@ -43,6 +44,7 @@ class Session:
             with self._scope:
                 async with trio.open_nursery() as self._inner:
                     await self._inner.start(self.log.run)
+                    self._inner.start_soon(health.watch_room, self.log)  # No follower: also while it is fetched.
                     task_status.started()
         finally:
             self._ended.set()

@@ -178,6 +178,8 @@ def test_a_server_starts_on_a_full_disk_with_all_that_it_has_acknowledged(small:
     small.put("/1.0/containers/c1/state", {"action": "stop", "force": True})
     with pytest.raises(ApiError, match="disk of this member is full"):
         small.post("/1.0/profiles", {"name": "refused"})
+    assert b"no room for the store" in small.command("cluster", "status").stdout
+    within(5, "its log says so", lambda: "no room for the store" in small.output())
     ballast.unlink()
     within(10, "its stop is reported", lambda: small.wait_ready().delete("/1.0/containers/c1"))
 

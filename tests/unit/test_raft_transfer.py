@@ -7,6 +7,7 @@ import pytest
 
 from lxdnode.raft import transfer
 from lxdnode.raft.disk import is_full
+from lxdnode.raft.status import Status
 from tests.harness.changes import raise_counter
 from tests.harness.disks import MemoryDisk
 from tests.harness.inhabitants import Member
@@ -124,3 +125,12 @@ def test_one_that_does_not_fit_gives_the_room_back(monkeypatch: pytest.MonkeyPat
     assert world.run(10, lambda: is_full(late.running.receiver.failure))
     world.run(1)
     assert left() >= 4000
+
+
+def test_one_that_does_not_fit_shows_as_a_full_disk_until_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, late, _left = _back_with_little_room(monkeypatch, 0)
+    assert world.run(10, lambda: Status.of(late.running).disk_full)
+    assert not world.run(10, lambda: not Status.of(late.running).disk_full), "also while it is sent again"
+    monkeypatch.undo()
+    assert world.run(10, lambda: bool(world.installed[late.number]))
+    assert not Status.of(late.running).disk_full
