@@ -2,6 +2,8 @@
 
 Owns the words and codes; the files are `drivers/images/metadata.py`'s. LXD gives them no ETag."""
 
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from urllib.parse import quote
 
@@ -41,8 +43,7 @@ async def replace_metadata(call: Call) -> Response:
     here = await find_here(call)
     volume = _volume(call, here)
     body = await call.json(MetadataPut)
-    await trio.to_thread.run_sync(metadata.replace_in, volume, encode(body.document()))
-    return _written(call, here)
+    return await _change(call, here, partial(metadata.replace_in, volume, encode(body.document())))
 
 
 @route("GET", _TEMPLATES, extension=_EXTENSION, answer=list[str])
@@ -80,8 +81,7 @@ async def delete_template(call: Call) -> Response:
     if name not in await trio.to_thread.run_sync(metadata.list_templates, volume):
         metadata.check_template(name)
         raise NotFound(f"Path '{name}' not found")
-    await trio.to_thread.run_sync(metadata.delete_template, volume, name)
-    return _written(call, here)
+    return await _change(call, here, partial(metadata.delete_template, volume, name))
 
 
 async def _write(call: Call, *, new: bool) -> Response:
@@ -93,8 +93,7 @@ async def _write(call: Call, *, new: bool) -> Response:
     exists = name in await trio.to_thread.run_sync(metadata.list_templates, volume)
     if new and exists and not _is_edit(call, text):
         raise Invalid("Template already exists")
-    await trio.to_thread.run_sync(metadata.write_template, volume, name, text)
-    return _written(call, here)
+    return await _change(call, here, partial(metadata.write_template, volume, name, text))
 
 
 def _is_edit(call: Call, text: bytes) -> bool:
@@ -114,6 +113,8 @@ def _volume(call: Call, here: Expanded) -> Path:
     return call.parts.storage.container_path(here.container.pool, here.name)
 
 
-def _written(call: Call, here: Expanded) -> Response:
+async def _change(call: Call, here: Expanded, write: Callable[[], None]) -> Response:
+    check_kept(call.node, call.parts.containers.runner, here)
+    await trio.to_thread.run_sync(write)
     check_kept(call.node, call.parts.containers.runner, here)
     return empty()

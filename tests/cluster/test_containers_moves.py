@@ -123,13 +123,16 @@ def test_a_copy_is_made_on_another_member(cluster: Cluster, name: str, asked: in
     assert mark(cluster, f"{name}-new") == "second"
 
 
-def test_files_that_were_written_while_it_moved_are_there(cluster: Cluster, name: str) -> None:
+@pytest.mark.parametrize(
+    ("folder", "below"), [("files?path=/root", "/"), ("metadata/templates?path=", "")], ids=["files", "templates"]
+)
+def test_files_that_were_written_while_it_moved_are_there(cluster: Cluster, name: str, folder: str, below: str) -> None:
     """Or their clients were told that they may not be."""
-    files = f"/1.0/containers/{name}/files?path=/root"
+    files = f"/1.0/containers/{name}/{folder}"
     move = cluster[1].request("POST", f"/1.0/containers/{name}?target=m3", {"name": name, "migration": True})[1]
     answers: dict[str, tuple[int, bytes]] = {}
     while cluster[1].get(f"{move['location']}")["status"] == "Running":
-        status, _headers, body = cluster[1].request("POST", f"{files}/{len(answers)}", b"x")
+        status, _headers, body = cluster[1].request("POST", f"{files}{below}{len(answers)}", b"x")
         answers[str(len(answers))] = status, body
     assert cluster[1].get(f"{move['location']}/wait")["err"] == ""
     acknowledged = {number for number, (status, _) in answers.items() if status == 200}
