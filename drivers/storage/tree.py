@@ -4,6 +4,7 @@ Owns the options of cp, rsync and find; refuses to know pools. A tree may be tha
 changes it meanwhile: the tools work in a jail."""
 
 import os
+import subprocess
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -108,6 +109,18 @@ async def prepare_refill(path: Path) -> None:
     await trio.to_thread.run_sync(subvolumes.delete_below, path)
     unfit = ("(", "!", "-type", "d", "-links", "+1", "-o", "-path", _LONG, ")")
     await jail.run("find", "/tree", "-xdev", *unfit, "-delete", writes={"/tree": path})
+
+
+async def size(path: Path, *, changed_since: float = 0.0) -> int:
+    """Bytes of the files in a tree that have changed since a time of the clock. What vanishes meanwhile is left out."""
+    words = ("find", "/tree", "-type", "f", "-newerct", f"@{changed_since:f}", "-printf", "%s\\n")
+    total, rest = 0, b""
+    async with jail.running(*words, name="find", reads={"/tree": path}, stdout=subprocess.PIPE, allowed=(0, 1)) as find:
+        assert find.stdout is not None
+        async for data in find.stdout:
+            *lines, rest = (rest + data).split(b"\n")
+            total += sum(map(int, lines))
+    return total
 
 
 async def sync(*paths: Path) -> None:

@@ -4,8 +4,9 @@
 Owns the order and what each side hears when the other gives up; refuses to know containers."""
 
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -46,6 +47,10 @@ _OFFERED = frozenset({"xattrs", "delete"})
 """Compression is left to networks that need it: it costs more than a fast one saves."""
 _ANSWER_LIMIT = 30.0
 """Seconds in which a sink that is connected must say what it takes: the source is held for it."""
+_PAUSE_LIMIT = 300.0
+"""Seconds for which a container stands still at most while another server takes its files."""
+_SLOWEST = 125_000
+"""Bytes in a second (1 Mbit/s): one that goes with its processes stands still for longer, as if over such a link."""
 _SILENCE = 120.0
 """Seconds without a byte either way after which processes stand still no longer for who takes them."""
 _START_LIMIT = 300.0
@@ -158,6 +163,17 @@ async def _written(volume: Path) -> AsyncIterator[None]:
     await tree.sync(volume)
 
 
+@contextmanager
+def limited_pause(size: int = 0) -> Iterator[None]:
+    """While a container stands still for another server, which may be slow, or mean it. NodeError when that takes too
+    long. `size`: bytes for which there is time besides. Rejected: the bytes that go, as it can ask for them again."""
+    limit = _PAUSE_LIMIT + size / _SLOWEST
+    with trio.move_on_after(limit) as scope:
+        yield
+    if scope.cancelled_caught:
+        raise NodeError(f"The container stood still for {limit:.0f} s, and the other server still takes its files")
+
+
 async def _answer(control: Socket) -> Header:
     try:
         with trio.fail_after(_ANSWER_LIMIT):
@@ -200,11 +216,14 @@ class _Sender:
     async def send_running(self, items: Sequence[Item], departing: Departing, has_arrived: trio.Event) -> None:
         """The same, the last one with the processes that run on it."""
         async with self._telling():
+            began = time.time()
             for item in items[:-1]:
                 await self._send(item)
+            changed = await tree.size(items[-1].path, changed_since=began)
             async with departing() as state:
-                await self._send(Item(f"{items[-1].name} (processes)", state), PROCESSES, _SILENCE)
-                await self._send(replace(items[-1], still=nullcontext), FILES, _SILENCE)
+                with limited_pause(changed + await tree.size(state)):
+                    await self._send(Item(f"{items[-1].name} (processes)", state), PROCESSES, _SILENCE)
+                    await self._send(replace(items[-1], still=nullcontext), FILES, _SILENCE)
                 with trio.move_on_after(_START_LIMIT):
                     await has_arrived.wait()
                     return

@@ -1,10 +1,12 @@
 """Both ends of a migration, joined: the volume of a container that runs is sent twice."""
 
 import os
+import shutil
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
@@ -16,6 +18,7 @@ from lxdnode.node.migration import session
 from lxdnode.node.migration.files import Files
 from lxdnode.node.migration.messages import LIVE, STATELESS, Header
 from lxdnode.node.migration.session import Item, Sink, send
+from lxdnode.node.wire.waiting import ungrouped
 from tests.harness.joined import joined
 from tests.harness.mappings import mapped
 
@@ -79,6 +82,81 @@ async def test_processes_stand_still_for_no_sink_that_falls_silent(
             await send(here, Header(criu=LIVE), [Item("c", source)], lambda text: None, departing)
         nursery.cancel_scope.cancel()
     assert stood == ["still", "goes on"]
+
+
+class Slow:
+    """A sink of a container with its processes that takes a message of one socket every 50 ms, once they stand still.
+    `stood`: what became of them."""
+
+    def __init__(self, folder: Path, socket: str) -> None:
+        self.source, self.target, self.state, self.taken = (folder / name for name in ("a", "b", "c", "d"))
+        for one in (self.source, self.target, self.state, self.taken):
+            one.mkdir()
+        self.stood = list[str]()
+        self._socket = socket
+        self._here, self._there = joined()
+
+    async def get(self, name: str) -> Any:
+        wire = await self._there.get(name)
+        receive = wire.receive
+
+        async def slowly() -> Any:
+            await trio.sleep(0.05 if self.stood and name == self._socket else 0)
+            return await receive()
+
+        wire.receive = slowly
+        return wire
+
+    async def migrate(self) -> None:
+        with ungrouped(), trio.fail_after(60):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._receive)
+                await send(self._here, Header(criu=LIVE), [Item("c", self.source)], lambda text: None, self._departing)
+                nursery.cancel_scope.cancel()
+
+    async def _receive(self) -> None:
+        sink = Sink(self, lambda text: None, live=True)
+        await sink.hear()
+        await sink.answer()
+        with suppress(NodeError):
+            await sink.fill(self.target, "c")
+            await sink.fill(self.taken, "c", session.PROCESSES)
+            await sink.fill(self.target, "c")
+            await sink.end()
+
+    @asynccontextmanager
+    async def _departing(self) -> AsyncIterator[Path]:
+        if self._socket == session.FILES:
+            shutil.rmtree(self.target)  # It asks for all files once more.
+            self.target.mkdir()
+        self.stood.append("still")
+        try:
+            yield self.state
+        except Exception:
+            self.stood.append("goes on")
+            raise
+
+
+@pytest.mark.parametrize("socket", [session.PROCESSES, session.FILES])
+@pytest.mark.parametrize("is_too_slow", [True, False])
+async def test_processes_stand_still_for_as_long_as_what_must_travel_may_take(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, socket: str, is_too_slow: bool
+) -> None:
+    monkeypatch.setattr(session, "_PAUSE_LIMIT", 0.5)
+    monkeypatch.setattr(session, "_SLOWEST", 40_000_000 if is_too_slow else 100_000)
+    sink = Slow(tmp_path, socket)
+    large = (sink.state if socket == session.PROCESSES else sink.source) / "large"
+    large.write_bytes(os.urandom(4_000_000))
+    if is_too_slow:
+        with pytest.raises(NodeError, match=r"The container stood still for \d s"):
+            await sink.migrate()
+    else:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(sink.migrate)
+            while not sink.stood:  # The container writes while its files go for the first time.
+                large.chmod(0o600)
+                await trio.sleep(0.01)
+    assert sink.stood == (["still", "goes on"] if is_too_slow else ["still"])
 
 
 async def test_a_move_has_what_was_renamed_and_mapped_while_it_was_read(tmp_path: Path) -> None:

@@ -10,8 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
-import trio
-
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import idmap
@@ -42,6 +40,7 @@ from lxdnode.node.migration.session import (
     Report,
     break_off,
     connected,
+    limited_pause,
     send,
 )
 from lxdnode.node.node import Node
@@ -50,8 +49,6 @@ from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import View
 
 _POWER = "volatile.last_state.power"
-_PAUSE_LIMIT = 300.0
-"""Seconds for which a container stands still at most while another server takes its files."""
 _STOPPED = "The container was stopped by force while its files were sent"
 _NO_POOLS = "This LXD instance does not have any storage pools configured."
 _NO_POOL = "Can't find a storage pool for the container to use"
@@ -196,14 +193,9 @@ class Migrations:
 
 @asynccontextmanager
 async def _bounded(still: Still) -> AsyncIterator[None]:
-    """A pause for as long as another server takes, which may be slow, or mean it. NodeError when that is too long."""
     async with still():
-        try:
-            with trio.fail_after(_PAUSE_LIMIT):
-                yield
-        except trio.TooSlowError:
-            words = f"The container stood still for {_PAUSE_LIMIT:g} s, and the other server still takes its files"
-            raise NodeError(words) from None
+        with limited_pause():
+            yield
 
 
 def placed(view: View, wanted: rules.Wanted) -> rules.Wanted:
