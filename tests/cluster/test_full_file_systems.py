@@ -1,6 +1,7 @@
 """State directories on real file systems that are full: each refuses other things than tmpfs does."""
 
 import os
+import signal
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -8,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import POOL, PROFILE
-from tests.harness.daemons import ApiError, Daemon
+from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
@@ -41,10 +42,14 @@ def fill(member: Daemon) -> None:
                 os.fsync(file.fileno())
 
 
+def launch(member: Daemon, image: bytes) -> None:
+    member.post("/1.0/storage-pools", POOL)
+    member.put("/1.0/profiles/default", {"devices": {"root": PROFILE["devices"]["root"]}})
+    member.lxc("launch", member.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"], "c1")
+
+
 def test_a_server_starts_on_a_full_file_system_and_stops_a_container(small: Daemon, image: bytes) -> None:
-    small.post("/1.0/storage-pools", POOL)
-    small.put("/1.0/profiles/default", {"devices": {"root": PROFILE["devices"]["root"]}})
-    small.lxc("launch", small.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"], "c1")
+    launch(small, image)
     small.end()
     fill(small)
     small.start().wait_ready_without_quorum()
@@ -58,3 +63,33 @@ def test_a_full_file_system_is_known_before_a_change_is_on_its_way(small: Daemon
     fill(small)
     with pytest.raises(ApiError, match="disk of this member is full"):
         small.post("/1.0/profiles", {"name": "refused", "description": "x" * 20_000})
+
+
+def test_a_container_that_was_stopped_on_a_full_file_system_stays_so(small: Daemon, image: bytes) -> None:
+    launch(small, image)
+    state = "/1.0/containers/c1/state"
+    for note in ("plugged", "applied"):  # The stop frees no room, as when somebody takes all that there is.
+        (small.directory / note).hardlink_to(small.directory / "devices/c1" / note)
+    fill(small)
+    with pytest.raises(ApiError):  # The last block of the journal has room for some changes.
+        for number in range(1000):
+            small.post("/1.0/profiles", {"name": f"p{number}"})
+    fill(small)
+    small.put(state, {"action": "stop", "force": True})
+    small.kill()
+    (small.directory / "ballast").unlink()
+    small.start().wait_ready()
+    within(10, "the stop is reported", lambda: power(small) == "STOPPED")
+    assert small.get(state)["status"] == "Stopped"
+
+    small.put(state, {"action": "start"})  # From now on it starts with the daemon again.
+    init = small.get(state)["pid"]
+    small.kill()
+    os.kill(init, signal.SIGKILL)
+    within(10, "it has ended", lambda: not Path(f"/proc/{init}").exists())
+    small.start().wait_ready()
+    within(20, "it runs again", lambda: small.get(state)["status"] == "Running")
+
+
+def power(member: Daemon) -> str:
+    return str(member.get("/1.0/containers/c1")["config"]["volatile.last_state.power"])

@@ -6,6 +6,7 @@ Owns what must be known to change or end one; refuses to do either (`runner.py`,
 import os
 import shutil
 import socket
+import stat
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -21,6 +22,7 @@ from lxdnode.drivers.devices.device import Part
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import parcels
 from lxdnode.drivers.host.apparmor import AppArmor
+from lxdnode.drivers.host.syncing import sync_folder
 from lxdnode.drivers.runtime.configure import Nic
 from lxdnode.drivers.runtime.containers import Running, Target
 from lxdnode.drivers.runtime.reach import reach
@@ -55,11 +57,22 @@ class Paths:
         self.devlxd = self.devices / "devlxd"
 
     def make(self) -> None:
-        """Makes the directories."""
+        """Makes the directories, for a container that is to run: it is not `kept_down` any more."""
         self.logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.devices.parent.mkdir(mode=0o711, exist_ok=True)
         self.devices.mkdir(exist_ok=True)
         self.devices.chmod(0o700)
+
+    def keep_down(self) -> None:
+        """Notes without any room that the container is not to start with the daemon: by the sticky bit of its
+        directory. Rejected: a link or a rename, since a new name can need a block. OSError."""
+        self.devices.chmod(0o700 | stat.S_ISVTX)
+        sync_folder(self.devices)
+
+    @property
+    def kept_down(self) -> bool:
+        """Whether `keep_down` was called since its last start."""
+        return self.devices.exists() and bool(self.devices.stat().st_mode & stat.S_ISVTX)
 
     def forget_run(self) -> None:
         """Removes the notes of a container that has ended, half written ones too."""

@@ -13,6 +13,7 @@ import trio
 
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.records import CONTAINERS, STOPPED, Expanded, expand
+from lxdnode.node.containers.running.live import Paths
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.members.callers import asking
 from lxdnode.node.node import Node
@@ -26,6 +27,7 @@ _MOST_EVENTS = 100
 """Of a report that waits, the newest: all of it must fit into one change."""
 UNREPORTED = "unreported"
 """The kind of the notes of reports that wait; their names are the ids of containers."""
+_POWER = "last_state__power"
 _DONE = {
     "container-started": "start",
     "container-stopped": "stop",
@@ -88,8 +90,11 @@ class Reports:
         stopped while no daemon looked."""
         for id in self._missing:
             self._nursery.start_soon(self._follow_up, id)
-        for id in gone:
-            if id not in self._missing:
+        for id in {*gone, *self._missing}:
+            if self._state(id) == STOPPED and self._paths(id).kept_down:
+                known = self._missing.get(id) or Report(STOPPED)
+                self.note(id, known.followed_by(STOPPED, "", None, {_POWER: "STOPPED"}, known.stateful))
+            elif id not in self._missing:
                 self._nursery.start_soon(self.tell_gone, id)
 
     async def tell_gone(self, id: str) -> None:
@@ -129,7 +134,7 @@ class Reports:
         state of its processes is kept."""
         now = time.time() if started else None
         power = power or ("STOPPED" if state == STOPPED else "RUNNING")
-        extra: dict[str, str | None] = {"last_state__power": power}
+        extra: dict[str, str | None] = {_POWER: power}
         if started:
             extra["apply_template"] = None
         async with self._node.locks.hold(f"report:{id}", "report"):  # Else an older one could come to an end last.
@@ -143,7 +148,7 @@ class Reports:
 
     def note(self, id: str, report: Report) -> None:
         """Keeps what could not be committed, and tries again until it is: on the disk for the next daemon, if there is
-        room."""
+        room. Without room that one learns only that the container is not to start."""
         if id not in self._missing:  # Else a task tries already.
             self._nursery.start_soon(self._follow_up, id)
         self._missing[id] = report
@@ -151,6 +156,12 @@ class Reports:
             self._node.notes.put(UNREPORTED, id, report)
         except OSError as error:
             logger.warning("a report that waits is not on the disk", container=self.name(id), error=error.strerror)
+            if report.changed.get(_POWER, "RUNNING") != "RUNNING":
+                with suppress(OSError):
+                    self._paths(id).keep_down()
+
+    def _paths(self, id: str) -> Paths:
+        return Paths(self._node.directory, self.name(id))
 
     async def _commit(self, id: str, report: Report) -> None:
         def write(draft: Draft) -> None:
