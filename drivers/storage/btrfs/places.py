@@ -65,7 +65,7 @@ class Place:
         await tree.fill(copy, flat)
         await tree.sync(flat)
         await trio.to_thread.run_sync(subvolumes.delete, copy)
-        subvolumes.rename(flat, copy)
+        await trio.to_thread.run_sync(subvolumes.rename, flat, copy)  # It may wait: see `Dir.rename_volume`.
 
     async def send(self, volumes: Sequence[Volume], *, flat: bool = False) -> AsyncGenerator[bytes, None]:
         """See `Sender.send`. What is in the folder `OLD` is not sent again. `flat`: for a receiver that knows no

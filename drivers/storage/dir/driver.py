@@ -194,7 +194,8 @@ class Dir(Driver):
         if self.path(renamed).exists():
             raise DriverError(f"{self.path(renamed)} exists already; {volume} keeps its name")
         self.path(renamed).parent.mkdir(mode=DIRECTORIES[volume.kind][1], exist_ok=True)
-        self.path(volume).rename(self.path(renamed))
+        # A file system moves one thing at a time to another directory, and a container can keep its turn for ever.
+        await trio.Path(self.path(volume)).rename(self.path(renamed))
         await self._leave(volume)
 
     async def has_volume(self, volume: Volume) -> bool:
