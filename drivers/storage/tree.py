@@ -156,7 +156,9 @@ async def remove(path: Path) -> None:
         if not await trio.to_thread.run_sync(_empty_if_small, path, abandon_on_cancel=True):
             words = ("find", "/tree", "-ignore_readdir_race", "-xdev", "-mindepth", "1", "-delete")
             await jail.run(*words, writes={"/tree": path})
-    _remove_emptied(path)
+        await trio.to_thread.run_sync(_remove_emptied, path)  # It waits while a container lists the directory.
+    else:
+        _remove_emptied(path)
 
 
 def _empty_if_small(path: Path) -> bool:

@@ -2,6 +2,7 @@
 
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -16,25 +17,30 @@ pytestmark = pytest.mark.slow
 URL = "/1.0/containers"
 
 
-@pytest.fixture
-def neighbours(server: Daemon, fingerprint: str) -> Iterator[Guest]:
-    """`evil`, which runs, and `other`, in a pool with a file system of its own: others use that of the tests."""
+@pytest.fixture(scope="module")
+def pool(server: Daemon) -> Iterator[str]:
+    """One with a file system of its own: others use that of the tests."""
     source = server.directory.with_name("apart")
-    source.mkdir(exist_ok=True)
+    source.mkdir()
     run("mount", "-t", "tmpfs", "-o", "size=64M", "none", str(source))
     try:
         server.post("/1.0/storage-pools", {"name": "apart", "driver": "dir", "config": {"source": str(source)}})
-        root = {"type": "disk", "path": "/", "pool": "apart"}
-        for name in ("evil", "other"):
-            image = {"type": "image", "fingerprint": fingerprint}
-            server.post(URL, {"name": name, "source": image, "devices": {"root": root}})
-        Guest(server, "evil").power("start")
-        yield Guest(server, "evil")
+        yield "apart"
     finally:
-        for name in ("evil", "other", "renamed"):
-            server.lxc("delete", "--force", name, check=False)
         server.lxc("storage", "delete", "apart", check=False)
         run("umount", "--lazy", str(source))
+
+
+@pytest.fixture
+def neighbours(server: Daemon, fingerprint: str, pool: str) -> Iterator[Guest]:
+    """`evil`, which runs, and `other`."""
+    image, root = {"type": "image", "fingerprint": fingerprint}, {"type": "disk", "path": "/", "pool": pool}
+    for name in ("evil", "other"):
+        server.post(URL, {"name": name, "source": image, "devices": {"root": root}})
+    Guest(server, "evil").power("start")
+    yield Guest(server, "evil")
+    for name in ("evil", "other", "renamed"):
+        server.lxc("delete", "--force", name, check=False)
 
 
 @contextmanager
@@ -58,3 +64,18 @@ def test_the_rename_of_a_neighbour_holds_up_no_daemon(neighbours: Guest, fuse: N
         assert server.request("POST", f"{URL}/other", {"name": "renamed"}, timeout=5)[0] == 202
         keeps_answering(neighbours)
     within(10, "the rename ends", lambda: server.request("GET", f"{URL}/renamed/snapshots/s1")[0] == 200)
+
+
+def test_the_deletion_of_a_volume_that_it_has_kept_holds_up_no_daemon(neighbours: Guest, fuse: None) -> None:
+    """The kernel removes no directory while somebody lists it."""
+    server, volumes = neighbours.server, "/1.0/storage-pools/apart/volumes/custom"
+    server.post(volumes, {"name": "lent"})
+    neighbours.plug(lent={"type": "disk", "pool": "apart", "source": "lent", "path": "/lent"})
+    assert neighbours.run("mkdir /kept && mount --bind /lent /kept") == (0, "")
+    server.lxc("config", "device", "remove", neighbours.name, "lent")
+    pid = server.get(f"{neighbours.url}/state")["pid"]
+    with ThreadPoolExecutor() as threads, deaf_files(neighbours, f"/proc/{pid}/root/kept/"):
+        deleted = threads.submit(server.delete, f"{volumes}/lent")
+        keeps_answering(neighbours)
+        assert not deleted.done()
+    deleted.result()

@@ -6,7 +6,7 @@ name, and answers everything but that somebody closes it.
 
 With the number of a process alone it writes where that does, from memory that is never there: the kernel holds the lock
 of the pipe or terminal. With a directory alone it lists that into such memory, while somebody waits to make something
-there: then the kernel lets nobody look for a name that it does not remember.
+there: then the kernel lets nobody look for a name that it does not remember. With a slash at its end nobody waits.
 
 Without a path it locks the memory of a process instead, so that nobody can read its command line: whoever may use
 /dev/fuse can, in namespaces of his own."""
@@ -106,7 +106,7 @@ def hold_lock(target: str) -> None:
         os._exit(0)
     while _answer(requests, _ANSWERS | {_GETATTR: _attributes(_FILE, _SIZE)}, never=_READ) != _READ:
         continue
-    if not is_process:
+    if not is_process and not target.endswith("/"):
         _wait_for_room(target, requests)
     print("deaf", flush=True)
     time.sleep(60)
