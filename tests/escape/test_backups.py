@@ -85,6 +85,8 @@ def rights(outside: Outside) -> Iterator[tuple[dict[str, Any], str]]:
     disk = {"type": "disk", "path": "/host", "source": str(outside.path)}
     yield {"devices": {"data": disk}}, rf"device data \(disk {outside.path}\)"
     yield {"devices": {"door": {"type": "proxy", "listen": "unix:/x", "connect": "unix:/y"}}}, "device door"
+    nic = {"type": "nic", "nictype": "p2p", "maas.subnet.ipv4": "servers"}
+    yield {"devices": {"eth1": nic}}, r"device eth1 \(nic servers\)"
     yield {"profiles": ["default", "strong"]}, "security.privileged of profile strong"
 
 

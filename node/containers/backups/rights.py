@@ -39,6 +39,7 @@ _WAITS = ("boot.autostart.delay", "boot.host_shutdown_timeout")
 _LONGEST = 3600
 """Seconds for which a container may keep the others from starting after a reboot, or the host from ending."""
 _PROCESSES, _IDS = "limits.processes", "security.idmap.size"
+_SUBNETS = ("maas.subnet.ipv4", "maas.subnet.ipv6")
 _MOST_DEVICES = 64
 """A bridge has 1023 ports for all containers, and the daemon answers nobody while it names thousands of nics."""
 _STREAMS = "streams of ZFS (the kernel believes what they say)"
@@ -73,14 +74,15 @@ def _is_more(value: str, most: int) -> bool:
 
 
 def _is_harmless(device: Mapping[str, str], bridges: Bridges) -> bool:
-    """A `host_name` is not: firewalls trust interfaces by their names."""
+    """A `host_name` is not: firewalls trust interfaces by their names. Nor is a subnet of MAAS: the container gets an
+    address there, and a name in the DNS."""
     if device.get("type") != "nic":
         return device.get("type") == "none" or is_root(device)
     nic = wired(device)
     bridge, vlan = _place(nic)
     is_known = (bridge, vlan) in bridges or (bridge, None) in bridges
     is_meant = nic.get("nictype") == "p2p" or (nic.get("nictype") == "bridged" and is_known)
-    return is_meant and not nic.get("host_name")
+    return is_meant and not any(map(nic.get, ("host_name", *_SUBNETS)))
 
 
 def _place(nic: Mapping[str, str]) -> tuple[str, str]:
@@ -95,7 +97,8 @@ def _bridges(view: View) -> Bridges:
 
 
 def _describe(name: str, device: Mapping[str, str]) -> str:
-    values = (device.get(key, "") for key in ("source", "network", "parent", "host_name", "listen", "connect"))
+    keys = ("source", "network", "parent", "host_name", "listen", "connect", *_SUBNETS)
+    values = (device.get(key, "") for key in keys)
     vlan = f"vlan {device['vlan']}" if device.get("vlan") else ""
     what = " ".join(value for value in (device.get("type", ""), *values, vlan) if value)
     return f"device {name} ({what})"
