@@ -8,7 +8,7 @@ import structlog
 from lxdnode.node.containers import names
 from lxdnode.node.containers.intents import MOVES
 from lxdnode.node.containers.lifecycle import Lifecycle
-from lxdnode.node.containers.records import CONTAINERS, Container
+from lxdnode.node.containers.records import CONTAINERS, KIND, Container
 from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.storage.storage import Storage
@@ -49,7 +49,8 @@ class ContainerChanges:
             if self._may_be_lost(id):
                 async with self._node.locks.hold(id or name, "move"):
                     # One without a document may have lost that alone, and go on here (lxd-node adopt).
-                    if self._may_be_lost(id) and (id or await self._storage.shared.has_lost(pool, name)):
+                    is_known = id is not None and id == self._node.store.view().find(KIND, name)
+                    if self._may_be_lost(id) and (is_known or await self._storage.shared.has_lost(pool, name)):
                         await self._let_go(pool, name)
 
     def _may_be_lost(self, id: str | None) -> bool:
