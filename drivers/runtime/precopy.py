@@ -33,7 +33,7 @@ async def write(spawner: Spawner, subject: Subject, state: Path, rounds: Rounds)
     while len(done) < min(rounds.most, _MOST) and (not done or done[-1].unchanged <= rounds.goal):
         current.mkdir(parents=True)
         if done:
-            kept.rename(current / PARENT)
+            await trio.Path(kept).rename(current / PARENT)  # It may wait: see `Dir.rename_volume`.
         arguments = await trio.to_thread.run_sync(options, "pre-dump", subject, current)
         try:
             await spawner.ask("predump", arguments=arguments)

@@ -79,3 +79,11 @@ def test_the_deletion_of_a_volume_that_it_has_kept_holds_up_no_daemon(neighbours
         keeps_answering(neighbours)
         assert not deleted.done()
     deleted.result()
+
+
+@pytest.mark.parametrize("is_denied", [False, True])
+def test_fuse_is_taken_away_as_security_md_says(guest: Guest, fuse: None, is_denied: bool) -> None:
+    rules = "lxc.cgroup.devices.deny = c 10:229 rwm\nlxc.cgroup2.devices.deny = c 10:229 rwm"
+    guest.server.patch(guest.url, {"config": {"raw.lxc": rules if is_denied else ""}})
+    guest.power("start")
+    assert (guest.run("true 3<>/dev/fuse")[0] != 0) == is_denied
