@@ -3,48 +3,78 @@
 Owns the child that keeps a console open and the files that liblxc writes; refuses to move bytes between them."""
 
 import os
+import re
 import stat
-from contextlib import suppress
+from collections.abc import AsyncIterator, Hashable
+from contextlib import asynccontextmanager, closing, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
-from typing import Self
+
+import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.runtime import terminal
+from lxdnode.drivers.runtime import reach, terminal
+from lxdnode.drivers.runtime.containers import Running
 from lxdnode.drivers.runtime.files import Root
-from lxdnode.drivers.runtime.spawning import Channel, Spawner
+from lxdnode.drivers.runtime.process import Process
+from lxdnode.drivers.runtime.spawning import Spawner
 
 LOG_SIZE = 128 * 2**10
 """Bytes of the console's log that are kept, as LXD's ring buffer keeps."""
 
 
+@dataclass(frozen=True)
 class Console:
-    """An open console. `master` is a terminal; it works as long as this is not closed."""
+    """An open console. `keyboard` takes no more while some tens of kilobytes wait for a reader inside."""
 
-    def __init__(self, channel: Channel, master: int) -> None:
-        self._channel = channel
-        self.master = master
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._channel.close()
-        os.close(self.master)
+    screen: trio.abc.ReceiveStream
+    keyboard: trio.abc.SendStream
 
 
-async def attach(spawner: Spawner, directory: Path, name: str) -> Console:
-    """Opens the console of a container. DriverError, also when somebody has it open."""
-    channel, _ = await spawner.open("console", path=str(directory), name=name)
-    return Console(channel, channel.take_descriptor())
+@asynccontextmanager
+async def attach(spawner: Spawner, directory: Path, running: Running, container: Hashable) -> AsyncIterator[Console]:
+    """The console of a container, which `container` names as for `reach`. DriverError, also when somebody has it open.
+
+    Output comes by liblxc's monitor. Input goes past it: it would wait for a reader, and serve nobody meanwhile."""
+    channel, _ = await spawner.open("console", path=str(directory), name=running.name)
+    with closing(channel):
+        async with trio.lowlevel.FdStream(channel.take_descriptor()) as screen:
+            master = await trio.to_thread.run_sync(_take_master, running.monitor, screen.fileno())
+            try:
+                async with trio.lowlevel.FdStream(os.dup(master)) as keyboard:
+                    yield Console(screen, keyboard)
+            finally:
+                await reach.close(container, master)  # The last to close it waits for the container's processes.
+
+
+def _take_master(monitor: Process, proxy: int) -> int:
+    """The monitor's own end of the console, which blocks neither it nor us from now on. `proxy` is the terminal that
+    it has made for us. Of its others the console is the first: `raw.lxc` can ask for more. DriverError."""
+    try:
+        ours = _terminal_of(Path(f"/proc/self/fdinfo/{proxy}"))
+        masters = {_terminal_of(file): int(file.name) for file in Path(f"/proc/{monitor.pid}/fdinfo").iterdir()}
+        others = [found for found in masters if found and found != ours]
+        if not others:
+            raise DriverError("Container is not running")
+        master = monitor.take(masters[min(others)])
+    except OSError as error:
+        raise DriverError(f"The console cannot be taken from liblxc's monitor: {error.strerror}") from None
+    os.set_blocking(master, False)  # For good: a session that ends late must not make the next one block the daemon.
+    return master
+
+
+def _terminal_of(fdinfo: Path) -> tuple[int, int] | None:
+    """The number of the terminal whose master a descriptor is, and that of its mount; None for any other descriptor."""
+    with suppress(FileNotFoundError):  # It was closed meanwhile.
+        if found := re.search(rb"^mnt_id:\t(\d+)$.*^tty-index:\t(\d+)$", fdinfo.read_bytes(), re.M | re.S):
+            return int(found[2]), int(found[1])
+    return None
 
 
 def resize(pid: int, width: int, height: int) -> None:
     """Sets the size of the console of init `pid`, whose foreground process gets a SIGWINCH. Blocks for microseconds.
 
-    On the container's own end: liblxc stands between that and our `master`, and passes no size on. Whatever else
+    On the container's own end: liblxc stands between that and our `screen`, and passes no size on. Whatever else
     the container has put there is left alone."""
     with suppress(OSError), Root(f"/proc/{pid}/root", ()) as root, root.at("/dev/console") as found:
         status = os.fstat(found)

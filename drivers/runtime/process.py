@@ -2,6 +2,7 @@
 
 Owns signals to it and the wait for its end; refuses to reap (none of them is our child)."""
 
+import ctypes
 import os
 import select
 import signal
@@ -14,8 +15,10 @@ from typing import Literal
 import trio
 
 _AT_UID = 11
+_PIDFD_GETFD = 438
 _LONGEST = {"cmdline": 128 << 10, "environ": 8 << 20}
 """Bytes that are read. A process can call any part of its memory its command line, also terabytes never touched."""
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 @dataclass(frozen=True)
@@ -63,6 +66,14 @@ class Process:
         except ProcessLookupError:
             return False
         return True
+
+    def take(self, descriptor: int) -> int:
+        """A copy of one of its descriptors, for the caller to close. Both share flags such as O_NONBLOCK. OSError."""
+        taken: int = _libc.syscall(_PIDFD_GETFD, self.pidfd, descriptor, 0)
+        if taken < 0:
+            number = ctypes.get_errno()
+            raise OSError(number, os.strerror(number))
+        return taken
 
     def __del__(self) -> None:
         # Not a method for callers: a task that still waits for its end must not find another file's descriptor.

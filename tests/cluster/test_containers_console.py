@@ -2,6 +2,7 @@
 
 import os
 import pty
+import select
 import signal
 import subprocess
 import termios
@@ -56,6 +57,15 @@ class Client:
 
     def type(self, data: bytes) -> None:
         os.write(self._ours, data)
+
+    def paste(self, data: bytes, patience: float = 1) -> bytes:
+        """Types until the client has taken nothing for some seconds; returns what is left."""
+        rest = memoryview(data)
+        os.set_blocking(self._ours, False)
+        while rest and select.select([], [self._ours], [], patience)[1]:
+            rest = rest[os.write(self._ours, rest) :]
+        os.set_blocking(self._ours, True)
+        return bytes(rest)
 
     def resize(self, rows: int, columns: int) -> None:
         termios.tcsetwinsize(self._ours, (rows, columns))

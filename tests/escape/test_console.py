@@ -1,5 +1,7 @@
 """Root inside a container against liblxc's monitor, which copies between its console and a client."""
 
+import hashlib
+import random
 import subprocess
 from contextlib import closing
 from pathlib import Path
@@ -59,3 +61,37 @@ def test_a_full_console_keeps_nobody_from_stopping_its_container(guest: Guest, m
     with closing(flood(guest, monitor)):
         lxc(guest, "config", "device", "remove", guest.name, "node")
         guest.power("stop")
+
+
+def sit_down(guest: Guest) -> Client:
+    """A client at a console that hands on each byte as it is, and that nobody reads."""
+    guest.run("stty -F /dev/console raw -echo")
+    client = Client(guest.server, guest.name)
+    within(10, "a session", lambda: guest.run("stty size </dev/console")[1] == "33 99\n")
+    return client
+
+
+@pytest.mark.usefixtures("monitor")
+def test_input_that_nobody_reads_holds_up_nothing(guest: Guest) -> None:
+    """The monitor waited for ever to write it, also when the client had gone."""
+    with closing(sit_down(guest)) as client:
+        assert client.paste(b"x" * (64 << 20)), "the daemon takes input without end"
+        assert lxc(guest, "exec", guest.name, "--", "sh", "-c", "echo alive >/dev/console").returncode == 0
+        client.read_until(b"alive")
+    within(10, "the end of the session", lambda: not guest.server.get("/1.0/operations").get("running"))
+    assert lxc(guest, "stop", "--timeout", "20", guest.name).returncode == 0
+
+
+@pytest.mark.parametrize("raw", ["", "lxc.tty.max = 2", "lxc.pty.max = 0"])
+def test_a_large_paste_waits_for_its_reader_and_arrives_whole(guest: Guest, raw: str) -> None:
+    """Also in a container that a former daemon has started, and whose monitor has other terminals."""
+    guest.server.patch(guest.url, {"config": {"raw.lxc": raw}})
+    guest.power("start")
+    guest.server.kill()
+    guest.server.start().wait_ready(15)
+    text = random.Random(0).randbytes(2 << 20).hex().encode()
+    with closing(sit_down(guest)) as client:
+        rest = client.paste(text)
+        guest.run(f"(head -c {len(text)} | md5sum) </dev/console >/dev/console 2>&1 &")
+        assert not client.paste(rest, patience=10)
+        client.read_until(hashlib.md5(text).hexdigest().encode())

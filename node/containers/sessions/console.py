@@ -3,7 +3,6 @@
 Owns how a session begins and ends; refuses to open the terminal (`drivers/runtime/console.py` does)."""
 
 import json
-import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -38,15 +37,11 @@ class Session:
         """Joins client and console until the client lets go of control, or the container ends."""
         terminal, control = await self.sockets.join("0", CONTROL)
         runtime = self._runner.runtime
-        with await console.attach(runtime.spawner, runtime.directory, self._found.name) as opened:
+        async with console.attach(runtime.spawner, runtime.directory, self._live.running, self._found.id) as opened:
             await self._resize(*self._size)
-            async with (
-                trio.lowlevel.FdStream(os.dup(opened.master)) as output,
-                trio.lowlevel.FdStream(os.dup(opened.master)) as keyboard,
-                trio.open_nursery() as nursery,
-            ):
-                nursery.start_soon(receive_into, terminal, keyboard.send_all)
-                nursery.start_soon(self._show, output, terminal, nursery.cancel_scope)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(receive_into, terminal, opened.keyboard.send_all)
+                nursery.start_soon(self._show, opened.screen, terminal, nursery.cancel_scope)
                 nursery.start_soon(self._await_end, nursery.cancel_scope)
                 await self._obey(control)
                 nursery.cancel_scope.cancel()
@@ -54,7 +49,7 @@ class Session:
             with suppress(trio.BrokenResourceError):
                 await socket.close()
 
-    async def _show(self, output: trio.lowlevel.FdStream, terminal: Socket, scope: trio.CancelScope) -> None:
+    async def _show(self, output: trio.abc.ReceiveStream, terminal: Socket, scope: trio.CancelScope) -> None:
         with suppress(trio.BrokenResourceError):
             await send_from(output.receive_some, terminal)
         scope.cancel()
