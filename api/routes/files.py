@@ -2,10 +2,11 @@
 
 Owns the headers and the streaming; what a path may reach is `drivers/runtime/files.py`'s."""
 
+import errno
 import os
 from collections.abc import AsyncIterator, Callable
 from pathlib import PurePosixPath
-from typing import Any, TypeVar
+from typing import Any, BinaryIO, TypeVar
 from urllib.parse import quote
 
 import trio
@@ -21,7 +22,7 @@ from lxdnode.drivers.runtime.files import Attributes, Root, Status
 from lxdnode.drivers.runtime.reach import close, open_files, threads
 from lxdnode.node.containers.files import check_kept, open_root
 from lxdnode.node.containers.records import Expanded
-from lxdnode.node.errors import Invalid, NodeError, NotFound
+from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 
 _CHUNK = 2**20
 """Bytes that one turn of a thread reads or writes: 256 KiB cost a third of the rate."""
@@ -72,7 +73,20 @@ def _read(root: Root, path: str) -> tuple[Status, list[str] | str | bytes | int]
     if status.size > _CHUNK:
         return status, descriptor
     with open(descriptor, "rb") as file:
-        return status, file.read(status.size or _UNSIZED) or b""
+        return status, (file.read(status.size) if status.size else _read_unsized(file)) or b""
+
+
+def _read_unsized(file: BinaryIO) -> bytes:
+    """PermissionError for a setting in /proc/sys. Those belong to the namespaces of who reads, and ours are the host's.
+
+    They are known by refusing so large a read, wherever the container has mounted them. Rejected: smaller reads."""
+    try:
+        return file.read(_UNSIZED)
+    except OSError as error:
+        if error.errno != errno.ENOMEM:
+            raise
+        words = "Settings of the kernel are read only inside the container. Use a command there (lxc exec)"
+        raise PermissionError(errno.EPERM, words) from None
 
 
 def _left_open(read: tuple[Status, object]) -> list[int]:
@@ -190,7 +204,8 @@ async def _in_root(
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
         raise
     except OSError as error:
-        raise NodeError(f"File '{_path(call)}': {error.strerror}") from None
+        kind = Forbidden if isinstance(error, PermissionError) else NodeError
+        raise kind(f"File '{_path(call)}': {error.strerror}") from None
     except DriverError as error:
         raise NodeError(str(error)) from None
 

@@ -205,3 +205,13 @@ def test_files_of_the_kernel_tell_no_more_than_to_root_inside(guest: Guest) -> N
     pulled = guest.server.request("GET", f"{guest.url}/files?path=/proc/iomem")[2].decode()
     assert pulled == guest.run("cat /proc/iomem")[1] != Path("/proc/iomem").read_text()
     assert guest.server.request("GET", f"{guest.url}/files?path=/proc/1/stack")[0] != 200
+
+
+@pytest.mark.parametrize("path", ["/proc/sys/kernel/hostname", "/proc/sys/net/ipv4/ip_forward", "/root/mounted"])
+def test_settings_of_the_kernel_are_refused_with_a_reason(guest: Guest, path: str) -> None:
+    """We would read those of the host. The answer was 500, "Cannot allocate memory"."""
+    guest.power("start")
+    assert guest.run("touch /root/mounted; mount --bind /proc/sys/kernel/hostname /root/mounted")[0] == 0
+    status, _, body = guest.server.request("GET", f"{guest.url}/files?path={path}")
+    assert status == 403 and b"lxc exec" in body
+    assert guest.server.request("GET", f"{guest.url}/files?path=/proc/sys/vm/drop_caches")[0] == 403
