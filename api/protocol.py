@@ -82,6 +82,7 @@ async def serve(connection: Connection, app: App, context: WorkerContext) -> Non
                 if not data:
                     break
             await protocol.handle(Closed())
+            protocol.discarding.cancel()
     except Exception as error:
         if not isinstance(cause(error), trio.BrokenResourceError | trio.ClosedResourceError):
             logger.exception("connection failed", address=connection.peer.address)
@@ -102,8 +103,9 @@ class Protocol(H11Protocol):
         self._ahead: Any = None  # what follows the part of the body that was handed out last
         self._bodiless = False
         self._answered = trio.Event()  # whether a request for a websocket has its answer
+        self.discarding = trio.CancelScope()  # cancelled once nothing more is read
         super().__init__(
-            ASGIWrapper(app),
+            ASGIWrapper(self._run_websocket),
             _CONFIG,
             context,
             group,
@@ -189,6 +191,20 @@ class Protocol(H11Protocol):
         else:
             self._accepted.is_websocket = True
             await self._create_stream(h11.Request(method=b"GET", headers=wanted, target=request.target))
+
+    async def _run_websocket(self, scope: Any, receive: Any, send: Any) -> None:
+        """What the handler has left unread is thrown away: hypercorn would wait for ever for room in its queue, and
+        keep the connection."""
+
+        async def discard() -> None:
+            with self.discarding:
+                while True:
+                    await receive()
+
+        try:
+            await self._app(scope, receive, send)
+        finally:
+            self.task_group.spawn(discard)
 
     async def stream_send(self, event: StreamEvent) -> None:
         """A websocket says here that it ended in order, and not that its connection broke: hypercorn calls both

@@ -3,7 +3,7 @@
 import hashlib
 import random
 import subprocess
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
@@ -95,3 +95,23 @@ def test_a_large_paste_waits_for_its_reader_and_arrives_whole(guest: Guest, raw:
         guest.run(f"(head -c {len(text)} | md5sum) </dev/console >/dev/console 2>&1 &")
         assert not client.paste(rest, patience=10)
         client.read_until(hashlib.md5(text).hexdigest().encode())
+
+
+@pytest.mark.usefixtures("monitor")
+def test_input_that_nobody_has_read_leaves_no_connection_behind(guest: Guest) -> None:
+    """The daemon kept the websocket for ever, with its messages. So it did for the input of a command."""
+
+    assert guest.server.process is not None
+    descriptors = Path(f"/proc/{guest.server.process.pid}/fd")
+
+    def sockets() -> set[str]:
+        with suppress(FileNotFoundError):
+            links = (str(file.readlink()) for file in descriptors.iterdir())
+            return {link for link in links if link.startswith("socket:")}
+        return sockets()
+
+    guest.run("true")
+    before = sockets()
+    with closing(sit_down(guest)) as client:
+        assert client.paste(b"x" * (64 << 20))
+    within(10, "the end of its connections", lambda: sockets() <= before)
