@@ -144,7 +144,7 @@ class Log:
         if self._closed:  # Another one is about to take its place.
             raise NotProposed((), "this log has ended")
         driver = self._driver
-        free = 0 if driver.disk_full else self._disk.free
+        free = 0 if driver.disk_full else self.past.room()
         data = driver.proposals.admit(transaction, driver.state, driver.missing, free)
         results: list[Result] = []
         arrived = trio.Event()
@@ -219,7 +219,7 @@ class Log:
         return self._driver.recent.since(index)
 
     def status(self) -> Status:
-        return Status.of(self._driver)
+        return Status.of(self._driver, is_cramped=not self._closed and self.past.is_cramped)
 
     @property
     def is_leader(self) -> bool:

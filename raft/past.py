@@ -11,6 +11,8 @@ import trio
 from lxdnode.raft import archive
 from lxdnode.raft.archive import Archive, Chunk
 from lxdnode.raft.disk import Directory, Disk
+from lxdnode.raft.driver import DISK_RETRY
+from lxdnode.raft.proposals import ROOM
 from lxdnode.raft.worker import Worker
 
 T = TypeVar("T")
@@ -26,6 +28,23 @@ class Past:
         self._archive = kept
         self._worker = worker
         self._wake = wake
+        self._shed_at: float | None = None  # None: the last change found room
+
+    def room(self) -> int:
+        """The free bytes that a change finds. With too few the history makes room for the next one: a change that is
+        refused never reaches the journal, which so does not find that the disk is full."""
+        free, now = self._disk.free, trio.current_time()
+        if free >= ROOM:
+            self._shed_at = None
+        elif self._shed_at is None or now - self._shed_at >= DISK_RETRY:
+            self._shed_at = now
+            self._archive.shed()
+        return free
+
+    @property
+    def is_cramped(self) -> bool:
+        """Whether the last change found too little room, and there is no more by now."""
+        return self._shed_at is not None and self._disk.free < ROOM
 
     @property
     def unread(self) -> OSError | None:

@@ -12,7 +12,7 @@ class Status:
     """How this member sees the log. `missing` names the voters that a majority lacks; `needs_level` the level that
     stopped it from applying; `removed`: the others said that it is no member any more; `superseded`: the cluster was
     recovered without it. `held`, as leader: up to which index each member has the log on its disk.
-    `disk_full`: it has no room for the journal, or had none for a snapshot that it still lacks."""
+    `disk_full`: it has no room for the journal or a change, or had none for a snapshot that it still lacks."""
 
     member: int
     term: int
@@ -30,7 +30,7 @@ class Status:
     held: dict[int, int]
 
     @classmethod
-    def of(cls, driver: Driver) -> Self:
+    def of(cls, driver: Driver, *, is_cramped: bool = False) -> Self:
         core, journal = driver.core, driver.journal
         return cls(
             member=driver.identity.member,
@@ -45,6 +45,6 @@ class Status:
             removed=driver.halt.removed,
             needs_level=driver.halt.needs_level,
             superseded=driver.halt.superseded,
-            disk_full=driver.disk_full or driver.receiver.unfit > core.applied,
+            disk_full=is_cramped or driver.disk_full or driver.receiver.unfit > core.applied,
             held={member: core.match(member) for member in journal.members.all},
         )

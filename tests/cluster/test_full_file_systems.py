@@ -63,6 +63,19 @@ def test_a_full_file_system_is_known_before_a_change_is_on_its_way(small: Daemon
     fill(small)
     with pytest.raises(ApiError, match="disk of this member is full"):
         small.post("/1.0/profiles", {"name": "refused", "description": "x" * 20_000})
+    assert b"no room for the store" in small.command("cluster", "status").stdout
+    (small.directory / "ballast").unlink()
+    within(10, "it has room", lambda: b"no room" not in small.command("cluster", "status").stdout)
+
+
+@pytest.mark.parametrize("small", ["ext4", "xfs"], indirect=True)
+def test_the_history_makes_room_for_a_change_that_was_refused(small: Daemon) -> None:
+    """The journal is not written then, and so does not find that the disk is full."""
+    for number in range(60):
+        small.put("/1.0/profiles/default", {"description": f"{number:100000}"})
+    within(5, "there is an older half", lambda: len(list(small.directory.glob("raft/history-*"))) > 1)
+    fill(small)
+    within(10, "it is taken", lambda: not small.post("/1.0/profiles", {"name": "new"}))
 
 
 def test_a_container_that_was_stopped_on_a_full_file_system_stays_so(small: Daemon, image: bytes) -> None:
