@@ -9,6 +9,7 @@ import trio
 from lxdnode.drivers.host.idmap import Range
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.records import RUNNING, STOPPED, expand
+from lxdnode.node.containers.running.live import Paths
 from lxdnode.node.containers.running.reports import Report, Reports
 from lxdnode.node.durable import Notes
 from lxdnode.node.node import Locks
@@ -34,22 +35,43 @@ def _make(draft: Draft) -> None:
         rules.transition(draft, name, RUNNING)
 
 
-async def test_a_container_that_runs_again_is_not_reported_stopped(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def _node(tmp_path: Path, nursery: trio.Nursery) -> Any:
     cluster = Cluster(tmp_path, nursery)
     await cluster.found(1)
     assert cluster.leader is not None
     store, notes = Store(cluster.leader, 1), Notes(tmp_path / "notes")
-    node: Any = SimpleNamespace(store=store, notes=notes, locks=Locks(), member=1, bookmark=Bookmarker(tmp_path, store))
     await store.transact(_make, author="test", request="create")
+    parts = {"store": store, "log": store.log, "notes": notes, "bookmark": Bookmarker(tmp_path, store)}
+    return SimpleNamespace(**parts, locks=Locks(), member=1, directory=tmp_path)
+
+
+async def test_a_container_that_runs_again_is_not_reported_stopped(tmp_path: Path, nursery: trio.Nursery) -> None:
+    node = await _node(tmp_path, nursery)
     reports = Reports(node, {"again": RUNNING, "gone": STOPPED}.__getitem__)
     reports.start(nursery)
     reports.resume(["again", "gone"])
 
     def state(id: str) -> str:
-        return expand(store.view(), id).status.state
+        return expand(node.store.view(), id).status.state
 
     await within(5, lambda: state("gone") == STOPPED)
     assert state("again") == RUNNING
+
+
+async def test_a_stop_on_a_full_disk_counts_when_the_start_was_not_reported_either(
+    tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    """By its documents it has ended with the host, and is due to start."""
+    node, paths = await _node(tmp_path, nursery), Paths(tmp_path, "gone")
+    reports = Reports(node, lambda _id: STOPPED)
+    reports.start(nursery)
+    await reports.tell("gone", STOPPED, power="RUNNING")
+    paths.make()
+    paths.keep_down()
+    reports.resume([])
+    assert reports.as_reported("gone").status.volatile["volatile.last_state.power"] == "STOPPED"
+    await within(5, lambda: reports.waiting("gone") is None)
+    assert not paths.kept_down, "the documents say it now"
 
 
 def test_a_report_that_waits_does_not_grow_without_end() -> None:

@@ -69,9 +69,14 @@ class Paths:
         self.devices.chmod(0o700 | stat.S_ISVTX)
         sync_folder(self.devices)
 
+    def forget_kept_down(self) -> None:
+        """Takes `keep_down` back, once the documents say how the container is. OSError."""
+        if self.kept_down:
+            self.devices.chmod(0o700)
+
     @property
     def kept_down(self) -> bool:
-        """Whether `keep_down` was called since its last start."""
+        """Whether `keep_down` was called since its last start, and its last report."""
         return self.devices.exists() and bool(self.devices.stat().st_mode & stat.S_ISVTX)
 
     def forget_run(self) -> None:

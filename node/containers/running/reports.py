@@ -90,11 +90,12 @@ class Reports:
         stopped while no daemon looked."""
         for id in self._missing:
             self._nursery.start_soon(self._follow_up, id)
-        for id in {*gone, *self._missing}:
-            if self._state(id) == STOPPED and self._paths(id).kept_down:
+        for id, one in self._node.store.view().all(CONTAINERS):  # All: the documents may lack its start as well.
+            if one.member == self._node.member and self._state(id) == STOPPED and self._paths(id).kept_down:
                 known = self._missing.get(id) or Report(STOPPED)
                 self.note(id, known.followed_by(STOPPED, "", None, {_POWER: "STOPPED"}, known.stateful))
-            elif id not in self._missing:
+        for id in gone:
+            if id not in self._missing:
                 self._nursery.start_soon(self.tell_gone, id)
 
     async def tell_gone(self, id: str) -> None:
@@ -176,6 +177,8 @@ class Reports:
             logger.info("a container is gone before its state was reported", container=self.name(id))
         await self._node.bookmark.move()
         self._node.notes.delete(UNREPORTED, id)
+        with suppress(OSError):
+            self._paths(id).forget_kept_down()
         self._missing.pop(id, None)
 
     async def _follow_up(self, id: str) -> None:
