@@ -29,6 +29,7 @@ from lxdnode.raft.errors import (
 )
 from lxdnode.raft.errors import TooLarge as LogTooLarge
 from lxdnode.raft.log import Log
+from lxdnode.raft.state import State
 from lxdnode.raft.transaction import Committed, Conflict, Expired, Outcome, Transaction, born_of, new_id
 
 logger = structlog.get_logger(__name__)
@@ -102,13 +103,12 @@ class Store:
         wait for that (`in_doubt`), and the rule does not run again after it: its names may mean other objects by then.
         `joins`: this server throws the log away when it is excluded. Any other keeps it, and `undo` waits for that.
         Raises what the rule raises; Unavailable when there is no quorum or the outcome is unknown."""
-        work = partial(self._transact, rule, author, request, transaction)
         commit = partial(self._commit, undo=undo, waits=waits, joins=joins)
         if transaction is None:
-            return await work(commit)
+            return await self._transact(rule, author, request, None, commit)
         await self._check_new(transaction)
         try:
-            return await work(commit)
+            return await self._transact(partial(_unless_done, transaction, rule), author, request, transaction, commit)
         except Unavailable as error:
             # Nothing was changed now, but what was asked before under this id may be in a log, and be committed later.
             raise Unavailable(self._unknown(transaction)) from error
@@ -153,8 +153,7 @@ class Store:
         return new_id(self.log.state.index)
 
     async def _check_new(self, transaction: str) -> None:
-        """AlreadyDone when a client's transaction was committed, Invalid when that cannot be told. Its rule must not
-        judge it again: it would find taken the name that the transaction itself took."""
+        """AlreadyDone when a client's transaction was committed, Invalid when that cannot be told."""
         try:
             born = born_of(transaction)
         except ValueError:
@@ -163,12 +162,7 @@ class Store:
         state = self.log.state
         if born + 1 < state.first_answered:
             raise _forgotten(transaction)
-        for attempt in range(_ATTEMPTS):
-            outcome = state.answer(_attempt_id(transaction, attempt))
-            if outcome is None:
-                return
-            if isinstance(outcome, Committed):
-                raise _done(transaction, outcome)
+        _check_not_done(state, transaction)
 
     def _is_of_another(self, outcome: Committed, change: Transaction) -> bool:
         """Whether it is sure that an earlier run of the rule, which was still on its way, was committed under this id:
@@ -303,6 +297,22 @@ def _attempt_id(transaction: str, attempt: int) -> str:
     """The id of each attempt under a client's id: an attempt that met a conflict has that as its recorded answer for
     ever, so the next one needs an id of its own, the same again when the client repeats the request."""
     return transaction if attempt == 0 else new_id(born_of(transaction), f"{transaction} {attempt}")
+
+
+def _unless_done(transaction: str, rule: Callable[[Draft], T], draft: Draft) -> T:
+    """Runs the rule of a client's transaction, which an earlier request may get committed at any time. The rule must
+    not judge it again then: it would find taken the name that the transaction itself took."""
+    _check_not_done(draft.state, transaction)
+    return rule(draft)
+
+
+def _check_not_done(state: State, transaction: str) -> None:
+    for attempt in range(_ATTEMPTS):
+        outcome = state.answer(_attempt_id(transaction, attempt))
+        if outcome is None:
+            return
+        if isinstance(outcome, Committed):
+            raise _done(transaction, outcome)
 
 
 def _done(transaction: str, outcome: Committed) -> AlreadyDone:

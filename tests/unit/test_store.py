@@ -1,6 +1,7 @@
 """Writes of the node that are repeated: what may have been done already is never done again."""
 
 import re
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -245,3 +246,26 @@ async def test_a_repeat_that_meets_the_first_on_its_way_gets_no_answer_that_was_
         both.start_soon(ask)
         both.start_soon(ask)
     assert answers == [id for id, _profile in store.view().all(PROFILES)]
+
+
+async def test_a_repeat_is_not_refused_for_what_the_first_has_done_after_a_conflict(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transaction, commit = store.new_id(), store.log.commit
+
+    def create(draft: Draft) -> None:
+        draft.get(PROFILES, "counter")
+        draft.name("profile", "new", "id")
+
+    async def ask() -> None:
+        await store.transact(create, author="test", request="create", transaction=transaction)
+
+    async def overtaken(change: Transaction) -> Outcome:
+        if ahead:
+            await ahead.pop(0)()
+        return await commit(change)
+
+    ahead: list[Callable[[], Awaitable[None]]] = [ask, lambda: _raise(store)]
+    monkeypatch.setattr(store.log, "commit", overtaken)
+    with pytest.raises(AlreadyDone):
+        await ask()
