@@ -8,7 +8,7 @@ import structlog
 from lxdnode.node.containers import names
 from lxdnode.node.containers.intents import MOVES
 from lxdnode.node.containers.lifecycle import Lifecycle
-from lxdnode.node.containers.records import CONTAINERS, KIND, Container
+from lxdnode.node.containers.records import CONTAINERS, Container
 from lxdnode.node.node import Node
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.storage.storage import Storage
@@ -48,10 +48,15 @@ class ContainerChanges:
             id = names.bearer(self._node.store.view(), name)  # A volume has its new name before the document.
             if self._may_be_lost(id):
                 async with self._node.locks.hold(id or name, "move"):
-                    # One without a document may have lost that alone, and go on here (lxd-node adopt).
-                    is_known = id is not None and id == self._node.store.view().find(KIND, name)
-                    if self._may_be_lost(id) and (is_known or await self._storage.shared.has_lost(pool, name)):
+                    if self._may_be_lost(id) and await self._is_taken(id, pool, name):
                         await self._let_go(pool, name)
+
+    async def _is_taken(self, id: str | None, pool: str, name: str) -> bool:
+        """Whether the document of another member's container names this very volume, or the pool says that it is lost.
+        One without a document may have lost that alone, and go on here (lxd-node adopt)."""
+        container = self._node.store.view().get(CONTAINERS, id) if id else None
+        is_named = container is not None and (container.pool, container.name) == (pool, name)
+        return is_named or await self._storage.shared.has_lost(pool, name)
 
     def _may_be_lost(self, id: str | None) -> bool:
         """Whether a container is none of this member's, and did not just move away in the usual way."""
