@@ -70,6 +70,7 @@ class Connection:
         self._deadline = trio.current_time() + KEEP_ALIVE
         self._reading = trio.CancelScope()
         self._sending = trio.Lock()
+        self._is_distrusted = False
 
     def need(self, caller: Caller) -> None:
         """This websocket lasts as long as the trust in a caller."""
@@ -107,12 +108,15 @@ class Connection:
             self.end()
 
     async def write(self, data: bytes) -> None:
-        """Sends bytes, one sender at a time: a websocket's pongs come from another task than its messages."""
+        """Sends bytes, one sender at a time: a websocket's pongs come from another task than its messages.
+        trio.BrokenResourceError, also after `distrust`."""
         try:
             self._sending.acquire_nowait()
         except trio.WouldBlock:
             await self._sending.acquire()
         try:
+            if self._is_distrusted:
+                raise trio.BrokenResourceError("the client is trusted no more")
             await self.stream.send_all(data)
         finally:
             self._sending.release()
@@ -121,6 +125,12 @@ class Connection:
         """Ends the connection once what is being written is written."""
         self.closing = True
         self._reading.cancel()
+
+    def distrust(self) -> None:
+        """Ends it, and sends nothing more: the end comes with the next read, which a client can put off as long as it
+        likes, by pings whose answers it does not take."""
+        self._is_distrusted = True
+        self.end()
 
     async def close(self) -> None:
         """Says goodbye, then reads for a moment what the client still sends: closing at once would reset the
@@ -192,7 +202,7 @@ class Server:
             while True:
                 for connection in list(self._connections):
                     if not all(map(lasts, connection.callers)):
-                        connection.end()
+                        connection.distrust()
                 for token in self._app.node.operations.tokens():
                     if token.caller and not lasts(token.caller):
                         token.cancel()

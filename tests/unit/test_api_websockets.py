@@ -1,0 +1,69 @@
+"""The other end of a websocket keeps to no rules: it is not trusted any more, or it is another server."""
+
+from base64 import b64encode
+from contextlib import suppress
+from pathlib import Path
+
+import h11
+import pytest
+import trio
+
+from lxdnode.node.members import rules
+from lxdnode.node.operations.operations import Operation
+from lxdnode.node.wire.keypair import make
+from lxdnode.node.wire.sockets import CONTROL, Sockets
+from tests.harness.api import Client, Site, cluster
+
+_PING = b"\x89\x80" + bytes(4)
+_HANDSHAKE = {
+    "Host": "l",
+    "Upgrade": "websocket",
+    "Connection": "Upgrade",
+    "Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ==",
+    "Sec-WebSocket-Version": "13",
+}
+
+
+async def _upgraded(client: Client, path: str) -> trio.abc.Stream:
+    await client.send(h11.Request(method="GET", target=path, headers=list(_HANDSHAKE.items())), h11.EndOfMessage())
+    assert (await client.next()).status_code == 101
+    return client.stream
+
+
+async def _for_ever(_: Operation) -> None:
+    await trio.sleep_forever()
+
+
+def _command(site: Site) -> tuple[Operation, str]:
+    """An operation that tells its secret in an event, and that secret."""
+    sockets = Sockets((CONTROL,))
+    create = site.node.operations.create
+    operation = create(kind="websocket", description="", run=_for_ever, sockets=sockets, metadata=sockets.secrets)
+    return operation, sockets.secrets[CONTROL]
+
+
+async def _stall(site: Site, stream: trio.abc.Stream) -> None:
+    """Has the daemon wait to send a pong, behind events that are not read."""
+    for _ in range(16):
+        site.parts.events.logging(None, "info", {"event": "x" * 2**20})
+    await trio.sleep(0.5)
+    await stream.send_all(_PING * 1000)
+    await trio.sleep(0.5)
+
+
+@pytest.mark.parametrize("who", ["client", "member"])
+async def test_who_reads_no_pongs_gets_no_events_after_the_trust_ended(tmp_path: Path, who: str) -> None:
+    """The connection was to end with its next read, for which it could let the daemon wait as long as it liked."""
+    async with cluster(tmp_path, 2) as (site, other):
+        pair = make()
+        await site.ask("POST", "/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
+        stream = await _upgraded(await site.dial(pair if who == "client" else other.node.own), "/1.0/events")
+        await _stall(site, stream)
+        await site.ask("DELETE", f"/1.0/certificates/{pair.fingerprint}")
+        await site.node.store.transact(lambda one: rules.remove(one, rules.named(one, "m2")), author="", request="")
+        await trio.sleep(0.5)
+        secret, heard = _command(site)[1], bytearray()
+        with trio.fail_after(10), suppress(trio.BrokenResourceError):
+            async for data in stream:
+                heard += data
+        assert heard.find(secret.encode()) < 0
