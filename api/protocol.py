@@ -150,6 +150,9 @@ class Protocol(H11Protocol):
                     "a client sent what is no websocket message", address=self._accepted.peer.address, why=str(error)
                 )
                 self._accepted.end()
+            if stream.buffer.length > _MESSAGE_LIMIT:  # hypercorn has refused it, and would keep all that follows.
+                self._accepted.cut_short = True
+                self._accepted.end()
 
     async def _run_request(self, request: h11.Request) -> None:
         """Runs one request to its end."""

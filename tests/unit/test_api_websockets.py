@@ -12,7 +12,7 @@ from lxdnode.node.members import rules
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.wire.keypair import make
 from lxdnode.node.wire.sockets import CONTROL, Sockets
-from tests.harness.api import Client, Site, cluster
+from tests.harness.api import Client, Site, alone, cluster
 
 _PING = b"\x89\x80" + bytes(4)
 _HANDSHAKE = {
@@ -30,15 +30,16 @@ async def _upgraded(client: Client, path: str) -> trio.abc.Stream:
     return client.stream
 
 
-async def _for_ever(_: Operation) -> None:
-    await trio.sleep_forever()
+async def _until_gone(operation: Operation) -> None:
+    assert operation.sockets is not None
+    await (await operation.sockets.get(CONTROL)).wait_gone()
 
 
 def _command(site: Site) -> tuple[Operation, str]:
     """An operation that tells its secret in an event, and that secret."""
     sockets = Sockets((CONTROL,))
     create = site.node.operations.create
-    operation = create(kind="websocket", description="", run=_for_ever, sockets=sockets, metadata=sockets.secrets)
+    operation = create(kind="websocket", description="", run=_until_gone, sockets=sockets, metadata=sockets.secrets)
     return operation, sockets.secrets[CONTROL]
 
 
@@ -67,3 +68,13 @@ async def test_who_reads_no_pongs_gets_no_events_after_the_trust_ended(tmp_path:
             async for data in stream:
                 heard += data
         assert heard.find(secret.encode()) < 0
+
+
+async def test_a_message_that_is_too_long_ends_its_connection(tmp_path: Path) -> None:
+    """Who went on sending after the refusal had all of it kept in memory. The secret of a migration was enough."""
+    async with alone(tmp_path) as site:
+        operation, secret = _command(site)
+        stream = await _upgraded(await site.dial(), f"{operation.url}/websocket?secret={secret}")
+        with trio.fail_after(10):
+            await stream.send_all(b"\x02\xff" + (2**40).to_bytes(8, "big") + bytes(4 + 5 * 2**20))
+            assert b"".join([data async for data in stream]) == b"\x88\x02" + (1009).to_bytes(2, "big")
