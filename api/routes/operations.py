@@ -75,6 +75,7 @@ async def connect_operation(call: Call) -> None:
     if operation.status != RUNNING:
         raise NodeError("Only running operations can be connected")
     name = operation.sockets.check(secret)
+    operation.sockets.count(name)
     if operation.caller:  # Who has lent the secret.
         if not call.node.trust.lasts(operation.caller):
             raise Forbidden

@@ -3,6 +3,7 @@
 Owns secrets and the copying between a websocket and a stream of bytes; refuses to know HTTP (`api/websockets.py`)."""
 
 import secrets
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Protocol
 
@@ -19,6 +20,8 @@ END = ""
 """The empty text message that ends a direction (spec/client.md)."""
 _JOIN_LIMIT = 10.0
 """Seconds in which a client must connect what it talks through. LXD gives 5, which a busy host may need itself."""
+_MOST_USES = 3
+"""Of one secret. Each socket stays until its operation ends, with the messages that nobody has read."""
 NONSENSE = (ValueError, TypeError, AttributeError, KeyError, OverflowError, RecursionError)
 """What comes of reading a control message that makes no sense, which is ignored."""
 
@@ -47,6 +50,7 @@ class Sockets:
         self.secrets = {name: new_secret() for name in names}
         """name -> secret, as `metadata` shows them."""
         self._connected: dict[str, Socket] = {}
+        self._uses = Counter[str]()
         self._changed = trio.Event()
         self._over = trio.Event()
 
@@ -75,6 +79,12 @@ class Sockets:
             if secrets.compare_digest(known.encode(), secret.encode()):
                 return name
         raise NodeError("permission denied")
+
+    def count(self, name: str) -> None:
+        """Before a socket of that name is accepted. NodeError when too many were."""
+        self._uses[name] += 1
+        if self._uses[name] > _MOST_USES:
+            raise NodeError(f"This secret was used {_MOST_USES} times already")
 
     async def attach(self, secret: str, socket: Socket) -> None:
         """Hands a client's socket over, and returns when the operation needs it no more. A second one with the same

@@ -24,9 +24,13 @@ _HANDSHAKE = {
 }
 
 
-async def _upgraded(client: Client, path: str) -> trio.abc.Stream:
+async def _status(client: Client, path: str) -> int:
     await client.send(h11.Request(method="GET", target=path, headers=list(_HANDSHAKE.items())), h11.EndOfMessage())
-    assert (await client.next()).status_code == 101
+    return int((await client.next()).status_code)
+
+
+async def _upgraded(client: Client, path: str) -> trio.abc.Stream:
+    assert await _status(client, path) == 101
     return client.stream
 
 
@@ -78,3 +82,13 @@ async def test_a_message_that_is_too_long_ends_its_connection(tmp_path: Path) ->
         with trio.fail_after(10):
             await stream.send_all(b"\x02\xff" + (2**40).to_bytes(8, "big") + bytes(4 + 5 * 2**20))
             assert b"".join([data async for data in stream]) == b"\x88\x02" + (1009).to_bytes(2, "big")
+
+
+async def test_a_secret_opens_a_few_sockets(tmp_path: Path) -> None:
+    """Each kept 70 MB of messages until the operation ended, and was no stranger's any more."""
+    async with alone(tmp_path) as site:
+        operation, secret = _command(site)
+        path = f"{operation.url}/websocket?secret={secret}"
+        for _ in range(3):
+            await _upgraded(await site.dial(), path)
+        assert await _status(await site.dial(), path) == 500
