@@ -9,7 +9,9 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import trio
-from trio_websocket import ConnectionClosed, ConnectionRejected, HandshakeError, WebSocketConnection, wrap_client_stream
+from trio_websocket import ConnectionClosed, ConnectionRejected, HandshakeError, WebSocketConnection
+from wsproto import ConnectionType, WSConnection
+from wsproto.events import BytesMessage, Pong, RejectData, TextMessage
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.wire import web
@@ -21,6 +23,33 @@ _GOODBYE_LIMIT = 1.0
 _LARGEST = 16 << 20
 """Bytes of one message: LXD's streams have up to 4 MiB."""
 _READ = 256 * 1024
+_SMALL = 256
+"""Bytes that a part of a message counts at least: each is kept until the last one has come."""
+_LONGEST_REFUSAL = 4096
+"""Bytes that are read of why a server refuses."""
+
+
+class _Connection(WebSocketConnection):
+    """trio-websocket's, for a server that may be hostile. That one goes through all frames of a read in one turn of the
+    loop, also through thousands of empty ones, and keeps any number of them, and of a refusal."""
+
+    async def open(self, nursery: trio.Nursery) -> None:
+        """Asks for the websocket, and has it read in the nursery."""
+        nursery.start_soon(self._reader_task)
+        await self._open_handshake.wait()
+
+    async def _handle_message_event(self, event: BytesMessage | TextMessage) -> None:
+        if len(event.data) < _SMALL and not event.message_finished:
+            self._message_size += _SMALL - len(event.data)
+            await trio.lowlevel.checkpoint()
+        await super()._handle_message_event(event)
+
+    async def _handle_pong_event(self, event: Pong) -> None:
+        await trio.lowlevel.checkpoint()  # We send no pings.
+
+    async def _handle_reject_data_event(self, event: RejectData) -> None:
+        data = event.data[: _LONGEST_REFUSAL - len(self._reject_body)]
+        await super()._handle_reject_data_event(RejectData(data, event.body_finished or data != event.data))
 
 
 class DialledSocket:
@@ -140,6 +169,9 @@ async def _connect(nursery: trio.Nursery, operation: str, secret: str, pin: str)
 
 
 async def _upgrade(nursery: trio.Nursery, stream: Any, host: str, resource: str) -> WebSocketConnection:
-    return await wrap_client_stream(
-        nursery, stream, host, resource, max_message_size=_LARGEST, receive_buffer_size=_READ
+    client = WSConnection(ConnectionType.CLIENT)
+    connection = _Connection(
+        stream, client, host=host, path=resource, max_message_size=_LARGEST, receive_buffer_size=_READ
     )
+    await connection.open(nursery)
+    return connection

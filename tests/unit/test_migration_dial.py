@@ -1,0 +1,63 @@
+"""Websockets that we dial, at a server that is hostile."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+import trio
+from wsproto import ConnectionType, WSConnection
+from wsproto.events import AcceptConnection
+
+from lxdnode.node.errors import NodeError
+from lxdnode.node.migration.dial import DialledSocket, upgraded
+
+BEGIN, EMPTY, ONE_BYTE, END, PONG = b"\x02\x00", b"\x00\x00", b"\x00\x01x", b"\x80\x01x", b"\x8a\x00"
+"""Frames: those of a binary message in parts, and one that answers no ping."""
+
+
+@asynccontextmanager
+async def dialled(data: bytes, *, accepts: bool = True) -> AsyncIterator[DialledSocket]:
+    """A socket whose server sends these bytes, and then nothing."""
+    ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())
+
+    async def serve() -> None:
+        server = WSConnection(ConnectionType.SERVER)
+        server.receive_data(bytes(await theirs.receive_some()))
+        with suppress(trio.BrokenResourceError):
+            await theirs.send_all((server.send(AcceptConnection()) if accepts else b"") + data)
+
+    async with theirs, trio.open_nursery() as nursery:
+        nursery.start_soon(serve)
+        with trio.fail_after(30):
+            async with upgraded(ours, "/socket") as socket:
+                yield socket
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("frame", [EMPTY, ONE_BYTE, PONG], ids=["empty", "one byte", "pong"])
+async def test_others_have_their_turns_between_tiny_frames(frame: bytes, nursery: trio.Nursery) -> None:
+    turns = 0
+
+    async def count() -> None:
+        nonlocal turns
+        while True:
+            await trio.lowlevel.checkpoint()
+            turns += 1
+
+    nursery.start_soon(count)
+    async with dialled(BEGIN + frame * 5000 + END) as socket:
+        assert await socket.receive() == b"x" * (5001 if frame == ONE_BYTE else 1)
+        assert turns > 2500
+
+
+async def test_a_message_of_ever_more_empty_frames_is_too_large() -> None:
+    async with dialled(BEGIN + EMPTY * 70_000 + END) as socket:
+        with pytest.raises(trio.EndOfChannel):
+            await socket.receive()
+
+
+async def test_only_the_beginning_of_a_refusal_is_read() -> None:
+    refusal = b"HTTP/1.1 403 Forbidden\r\nContent-Length: 1000000000000\r\n\r\n" + b"x" * 100_000
+    with pytest.RaisesGroup(pytest.RaisesExc(NodeError, match="403 x{4096}$")):
+        async with dialled(refusal, accepts=False):
+            pass
