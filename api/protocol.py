@@ -365,10 +365,10 @@ NO_BODY = Body(cast(Any, None), 0)
 
 def _is_handshake(headers: list[tuple[bytes, bytes]], version: str) -> bool:
     """Whether a request can become a websocket. A stranger's headers may hold any bytes. One with a body could not be
-    passed on to another member: nobody reads the body."""
+    passed on to another member: nobody reads the body. Of a later HTTP hypercorn asks for no key."""
     if any(name == b"transfer-encoding" or (name == b"content-length" and int(value)) for name, value in headers):
         return False
     try:
-        return Handshake(headers, version).is_valid()
+        return version == "1.1" and Handshake(headers, version).is_valid()
     except UnicodeDecodeError:
         return False

@@ -92,3 +92,14 @@ async def test_a_secret_opens_a_few_sockets(tmp_path: Path) -> None:
         for _ in range(3):
             await _upgraded(await site.dial(), path)
         assert await _status(await site.dial(), path) == 500
+
+
+@pytest.mark.parametrize("lacking", ["Sec-WebSocket-Key", "Connection"])
+async def test_no_later_http_asks_for_a_websocket(tmp_path: Path, lacking: str) -> None:
+    """Such a one needed no key at first. hypercorn then refused it, stayed, and kept all that a stranger sent."""
+    fields = "".join(f"{name}: {value}\r\n" for name, value in _HANDSHAKE.items() if name != lacking)
+    async with alone(tmp_path) as site:
+        stream = (await site.dial()).stream
+        await stream.send_all(f"GET /1.0/events HTTP/2.0\r\n{fields}\r\n".encode())
+        with trio.fail_after(5):
+            assert b"A websocket is asked for with" in b"".join([data async for data in stream])
