@@ -102,7 +102,7 @@ class Protocol(H11Protocol):
         self._held = b""
         self._ahead: Any = None  # what follows the part of the body that was handed out last
         self._bodiless = False
-        self._answered = trio.Event()  # whether a request for a websocket has its answer
+        self._answered = trio.Event()  # whether a websocket is accepted, or its refusal is sent
         self.discarding = trio.CancelScope()  # cancelled once nothing more is read
         super().__init__(
             ASGIWrapper(self._run_websocket),
@@ -136,7 +136,8 @@ class Protocol(H11Protocol):
             await self._handle_messages()
 
     async def _handle_messages(self) -> None:
-        """What a websocket brings. A client may send messages along with its request: they wait for the answer."""
+        """What a websocket brings. A client may send messages along with its request: they wait for the answer.
+        Nothing is read while a refusal waits for its client: nobody would take it."""
         stream = cast(WSStream, self.stream)
         if not self._answered.is_set():
             await self._answered.wait()
@@ -212,7 +213,7 @@ class Protocol(H11Protocol):
     async def stream_send(self, event: StreamEvent) -> None:
         """A websocket says here that it ended in order, and not that its connection broke: hypercorn calls both
         abnormal when the client was first."""
-        if isinstance(event, StreamResponse | StreamClosed):
+        if isinstance(event, StreamClosed) or (isinstance(event, StreamResponse) and event.status_code == 101):
             self._answered.set()
         if isinstance(event, StreamClosed) and isinstance(self.stream, WSStream):
             self.stream.state = ASGIWebsocketState.CLOSED

@@ -7,8 +7,10 @@ from pathlib import Path
 import h11
 import pytest
 import trio
+import trio.testing
 
 from lxdnode.node.members import rules
+from lxdnode.node.members.callers import Peer
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.wire.keypair import make
 from lxdnode.node.wire.sockets import CONTROL, Sockets
@@ -103,3 +105,17 @@ async def test_no_later_http_asks_for_a_websocket(tmp_path: Path, lacking: str) 
         await stream.send_all(f"GET /1.0/events HTTP/2.0\r\n{fields}\r\n".encode())
         with trio.fail_after(5):
             assert b"A websocket is asked for with" in b"".join([data async for data in stream])
+
+
+async def test_nothing_is_read_while_a_refusal_waits(tmp_path: Path) -> None:
+    """A stranger who left earlier answers unread could have it wait, and all that he sent meanwhile was kept."""
+    coming, going = trio.testing.lockstep_stream_one_way_pair(), trio.testing.lockstep_stream_one_way_pair()
+    request = h11.Request(method="GET", target="/1.0/events", headers=list(_HANDSHAKE.items()))
+    async with alone(tmp_path) as site:
+        peer = Peer(kind="tls", address="192.0.2.1:1")
+        site.nursery.start_soon(site.server.serve, trio.StapledStream(going[0], coming[1]), peer)
+        await coming[0].send_all(h11.Connection(h11.CLIENT).send(request))
+        with trio.move_on_after(2) as scope:
+            await coming[0].send_all(bytes(2**20))
+        assert scope.cancelled_caught
+        assert b"not authorized" in b"".join([data async for data in going[1]])
