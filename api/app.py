@@ -229,6 +229,8 @@ class App(QuartTrio):
         try:
             admit(call.caller, call.headers, route.guest)
             call.socket = Socket(websocket._get_current_object())  # type: ignore[attr-defined]
+            if trusted := self.node.trust.judge(call.caller.peer, call.headers):
+                call.socket.need(trusted)  # It may have been a stranger a moment ago, when its connection looked.
             return cast(Response | None, await route.handler(call))
         except Exception as error:
             response = responses.failure(error, call.request)

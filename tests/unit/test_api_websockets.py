@@ -119,3 +119,26 @@ async def test_nothing_is_read_while_a_refusal_waits(tmp_path: Path) -> None:
             await coming[0].send_all(bytes(2**20))
         assert scope.cancelled_caught
         assert b"not authorized" in b"".join([data async for data in going[1]])
+
+
+async def test_trust_that_begins_during_the_handshake_ends_too(tmp_path: Path) -> None:
+    """Who was a stranger for the connection and trusted for the handler, a moment later, got events for ever."""
+    async with alone(tmp_path) as site:
+        pair, accepted = make(), list[Client]()
+
+        async def ask(client: Client) -> None:
+            if await _status(client, "/1.0/events") == 101:
+                accepted.append(client)
+
+        clients = [await site.dial(pair) for _ in range(200)]
+        async with trio.open_nursery() as nursery:
+            for client in clients:
+                nursery.start_soon(ask, client)
+            await site.ask("POST", "/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
+        await site.ask("DELETE", f"/1.0/certificates/{pair.fingerprint}")
+        await trio.sleep(0.5)
+        secret = _command(site)[1]
+        for client in accepted:
+            with trio.fail_after(10), suppress(trio.BrokenResourceError):
+                async for data in client.stream:
+                    assert secret.encode() not in data
