@@ -11,7 +11,8 @@ from urllib.parse import urlsplit
 import trio
 from trio_websocket import ConnectionClosed, ConnectionRejected, HandshakeError, WebSocketConnection
 from wsproto import ConnectionType, WSConnection
-from wsproto.events import BytesMessage, Pong, RejectData, TextMessage
+from wsproto.connection import ConnectionState
+from wsproto.events import BytesMessage, CloseConnection, Pong, RejectData, TextMessage
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.wire import web
@@ -46,6 +47,11 @@ class _Connection(WebSocketConnection):
 
     async def _handle_pong_event(self, event: Pong) -> None:
         await trio.lowlevel.checkpoint()  # We send no pings.
+
+    async def _handle_close_connection_event(self, event: CloseConnection) -> None:
+        await super()._handle_close_connection_event(event)
+        if self._wsproto.state is not ConnectionState.CLOSED:  # No frame has come, and all that follows would be kept.
+            self._reader_running = False
 
     async def _handle_reject_data_event(self, event: RejectData) -> None:
         data = event.data[: _LONGEST_REFUSAL - len(self._reject_body)]

@@ -16,8 +16,8 @@ BEGIN, EMPTY, ONE_BYTE, END, PONG = b"\x02\x00", b"\x00\x00", b"\x00\x01x", b"\x
 
 
 @asynccontextmanager
-async def dialled(data: bytes, *, accepts: bool = True) -> AsyncIterator[DialledSocket]:
-    """A socket whose server sends these bytes, and then nothing."""
+async def dialled(data: bytes, *, accepts: bool = True, sent: trio.Event | None = None) -> AsyncIterator[DialledSocket]:
+    """A socket whose server sends these bytes, and then nothing. `sent` is set once they are taken."""
     ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())
 
     async def serve() -> None:
@@ -25,6 +25,8 @@ async def dialled(data: bytes, *, accepts: bool = True) -> AsyncIterator[Dialled
         server.receive_data(bytes(await theirs.receive_some()))
         with suppress(trio.BrokenResourceError):
             await theirs.send_all((server.send(AcceptConnection()) if accepts else b"") + data)
+            if sent:
+                sent.set()
 
     async with theirs, trio.open_nursery() as nursery:
         nursery.start_soon(serve)
@@ -61,3 +63,14 @@ async def test_only_the_beginning_of_a_refusal_is_read() -> None:
     with pytest.RaisesGroup(pytest.RaisesExc(NodeError, match="403 x{4096}$")):
         async with dialled(refusal, accepts=False):
             pass
+
+
+async def test_nothing_is_kept_of_what_follows_a_frame_that_is_none() -> None:
+    """The socket counted as closed, and all that came was kept until its operation ended."""
+    sent = trio.Event()
+    async with dialled(b"\xff" * 2**24, sent=sent) as socket:
+        with pytest.raises(trio.EndOfChannel):
+            await socket.receive()
+        with trio.move_on_after(2):
+            await sent.wait()
+        assert not sent.is_set()
