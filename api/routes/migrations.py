@@ -190,7 +190,9 @@ def _receive(
     if source.mode == "push":
         return answer(_wait(call, description, resources, work, names))
     _check_secrets(source.secrets)
-    dial = partial(dialled, source.operation, source.secrets, source.certificate)
+    # The other server names them, and each socket can keep a message.
+    secrets = {name: secret for name, secret in source.secrets.items() if name in LIVE_NAMES}
+    dial = partial(dialled, source.operation, secrets, source.certificate)
     return _pull(call, description, resources, work, dial)
 
 

@@ -222,7 +222,7 @@ def test_what_breaks_leaves_nothing(pair: tuple[Daemon, Daemon]) -> None:
         other.post("/1.0/containers", wanted)
     within(5, "nothing is left", lambda: other.get("/1.0/containers") == [])
     assert not (other.directory / "storage-pools/default/containers/breaks").exists()
-    source["secrets"] = secrets
+    source["secrets"] = {"more": "0" * 64, **secrets}  # Its server names them, and each socket could keep a message.
     other.post("/1.0/containers", wanted)  # The source still waits.
     one.delete("/1.0/containers/breaks")
     other.delete("/1.0/containers/breaks")
