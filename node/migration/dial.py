@@ -36,8 +36,13 @@ class _Connection(WebSocketConnection):
 
     async def open(self, nursery: trio.Nursery) -> None:
         """Asks for the websocket, and has it read in the nursery."""
-        nursery.start_soon(self._reader_task)
+        nursery.start_soon(self._read)
         await self._open_handshake.wait()
+
+    async def _read(self) -> None:
+        await self._reader_task()
+        if not self._open_handshake.is_set():
+            raise HandshakeError("the connection has ended before it was accepted")
 
     async def _handle_message_event(self, event: BytesMessage | TextMessage) -> None:
         if len(event.data) < _SMALL and not event.message_finished:

@@ -74,3 +74,13 @@ async def test_nothing_is_kept_of_what_follows_a_frame_that_is_none() -> None:
         with trio.move_on_after(2):
             await sent.wait()
         assert not sent.is_set()
+
+
+async def test_a_server_that_goes_without_an_answer_is_not_waited_for() -> None:
+    """The member that took a container waited for ever, with its lock."""
+    ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())
+    async with theirs:
+        await theirs.send_eof()
+        with trio.fail_after(5), pytest.raises(NodeError, match="offers no websocket"):
+            async with upgraded(ours, "/socket"):
+                pass
