@@ -141,19 +141,20 @@ class Protocol(H11Protocol):
         stream = cast(WSStream, self.stream)
         if not self._answered.is_set():
             await self._answered.wait()
-        if stream is not None and stream.handshake.accepted:
-            if not isinstance(stream.connection, Pieces):
-                stream.connection = cast(Any, Pieces(stream.connection, cast(dict[str, Any], stream.scope)))
-            try:
-                await super()._handle_events()
-            except wsproto.utilities.RemoteProtocolError as error:
-                logger.info(
-                    "a client sent what is no websocket message", address=self._accepted.peer.address, why=str(error)
-                )
-                self._accepted.end()
-            if stream.buffer.length > _MESSAGE_LIMIT:  # hypercorn has refused it, and would keep all that follows.
-                self._accepted.cut_short = True
-                self._accepted.end()
+        if stream is None or not stream.handshake.accepted:  # Whatever the reason: all that follows would be kept.
+            self._accepted.end()
+            return
+        if not isinstance(stream.connection, Pieces):
+            stream.connection = cast(Any, Pieces(stream.connection, cast(dict[str, Any], stream.scope)))
+        try:
+            await super()._handle_events()
+        except wsproto.utilities.RemoteProtocolError as error:
+            address = self._accepted.peer.address
+            logger.info("a client sent what is no websocket message", address=address, why=str(error))
+            self._accepted.end()
+        if stream.buffer.length > _MESSAGE_LIMIT:  # hypercorn has refused it, and would keep all that follows.
+            self._accepted.cut_short = True
+            self._accepted.end()
 
     async def _run_request(self, request: h11.Request) -> None:
         """Runs one request to its end."""
