@@ -12,7 +12,8 @@ import trio
 from trio_websocket import ConnectionClosed, ConnectionRejected, HandshakeError, WebSocketConnection
 from wsproto import ConnectionType, WSConnection
 from wsproto.connection import ConnectionState
-from wsproto.events import BytesMessage, CloseConnection, Pong, RejectData, TextMessage
+from wsproto.events import BytesMessage, CloseConnection, Ping, Pong, RejectData, TextMessage
+from wsproto.utilities import LocalProtocolError
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.wire import web
@@ -49,6 +50,11 @@ class _Connection(WebSocketConnection):
             self._message_size += _SMALL - len(event.data)
             await trio.lowlevel.checkpoint()
         await super()._handle_message_event(event)
+
+    async def _handle_ping_event(self, event: Ping) -> None:
+        await trio.lowlevel.checkpoint()
+        with suppress(LocalProtocolError):  # We have said goodbye, and may send nothing more.
+            await super()._handle_ping_event(event)
 
     async def _handle_pong_event(self, event: Pong) -> None:
         await trio.lowlevel.checkpoint()  # We send no pings.

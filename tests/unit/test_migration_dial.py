@@ -11,8 +11,9 @@ from wsproto.events import AcceptConnection
 from lxdnode.node.errors import NodeError
 from lxdnode.node.migration.dial import DialledSocket, upgraded
 
-BEGIN, EMPTY, ONE_BYTE, END, PONG = b"\x02\x00", b"\x00\x00", b"\x00\x01x", b"\x80\x01x", b"\x8a\x00"
-"""Frames: those of a binary message in parts, and one that answers no ping."""
+BEGIN, EMPTY, ONE_BYTE, END = b"\x02\x00", b"\x00\x00", b"\x00\x01x", b"\x80\x01x"
+"""The frames of a binary message in parts."""
+PING, PONG = b"\x89\x00", b"\x8a\x00"
 
 
 @asynccontextmanager
@@ -84,3 +85,8 @@ async def test_a_server_that_goes_without_an_answer_is_not_waited_for() -> None:
         with trio.fail_after(5), pytest.raises(NodeError, match="offers no websocket"):
             async with upgraded(ours, "/socket"):
                 pass
+
+
+async def test_a_ping_that_crosses_our_goodbye_is_no_error() -> None:
+    async with dialled(BEGIN + END + PONG * 100 + PING) as socket:
+        assert await socket.receive() == b"x"
