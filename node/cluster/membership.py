@@ -42,6 +42,8 @@ LEAVE_LIMIT = 30.0
 """Seconds in which a leaving member must have lost its vote."""
 
 _REMOVALS = "removals"
+_KEEP_AGAIN = 5.0
+"""Seconds between two looks for removals that have failed, and could not be taken back at once."""
 
 
 class _Removal(msgspec.Struct):
@@ -285,18 +287,26 @@ class Membership:
                 lambda draft: rules.keep(draft, number), author=author, request="keep member"
             )
         except NodeError as error:
-            logger.warning("a member is leaving still: remove it again", member=number, error=str(error))
+            logger.warning("a removal that failed is not taken back yet", member=number, error=str(error))
         else:
             self._node.notes.delete(_REMOVALS, str(number))
 
     async def end_removals(self, own: Log) -> None:
-        """Makes members as before whose removal a daemon of before has begun and not ended. Then sees to
+        """Makes members as before whose removal this daemon, or one of before, has begun and not ended, and sees to
         what is left of removed ones, until cancelled."""
+        await self._keep_all(own)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(remains.tend, self._node, self._nouns, own)
+            while True:
+                await trio.sleep(_KEEP_AGAIN)
+                if self._node.notes.names(_REMOVALS):
+                    await self._keep_all(own)
+
+    async def _keep_all(self, own: Log) -> None:
         await own.caught_up()
         async with self._node.locks.hold("removal", "keep"):
             for number in self._node.notes.names(_REMOVALS):
                 await self._keep(int(number), f"member:{self._node.member}")
-        await remains.tend(self._node, self._nouns, own)
 
     def _other_pair(self, leaving: Member) -> KeyPair | None:
         """What the cluster shows once `leaving` may not: None for a certificate that somebody else must replace."""

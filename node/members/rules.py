@@ -212,10 +212,11 @@ def set_phase(draft: Draft, number: int, phase: Phase) -> Member:
 
 
 def keep(draft: Draft, number: int) -> None:
-    """Makes one that was leaving a member as before; one that has left stays away."""
+    """Makes one that was leaving a member as before; one that has left stays away. Any other is written as it is: the
+    change that has it leave may still be on its way, and must not come after this one."""
     found = find_member(draft, number)
-    if found is not None and found.phase == "leaving":
-        set_phase(draft, number, "member")
+    if found is not None and found.phase != "removed":
+        set_phase(draft, number, "member" if found.phase == "leaving" else found.phase)
 
 
 def rename(draft: Draft, name: str, new: str) -> None:

@@ -15,7 +15,7 @@ from tests.harness.daemons import ApiError, Cluster, within
 pytestmark = pytest.mark.slow
 
 _PROGRAM = """
-import os, sys, time, trio
+import os, sys, threading, time, trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node import cli, durable
@@ -25,7 +25,7 @@ from lxdnode.node.cluster.sessions import Session
 def flagged(word):
     return os.path.exists(os.environ["LXD_DIR"] + "." + word)
 def slow(descriptor, sync=os.fdatasync):
-    while flagged("slow"):
+    while flagged("slow") and threading.current_thread() is not threading.main_thread():
         time.sleep(0.05)
     sync(descriptor)
 def held(word, step):
@@ -60,8 +60,8 @@ _VOLUMES = "/1.0/storage-pools/{}/volumes/custom"
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A cluster of one, and a server that will join it. Files DIRECTORY.WORD change what a daemon does. `slow`: its
-    syncs wait. `caught-up`, `parts`: its join waits after that step. `parts-fails`: it fails there. `takes`: a pool on
-    `dir` is taken with what is in it, as those on LVM and ZFS are. `ends`: the daemon is told to end
+    threads' syncs wait. `caught-up`, `parts`: its join waits after that step. `parts-fails`: it fails there. `takes`: a
+    pool on `dir` is taken with what is in it, as those on LVM and ZFS are. `ends`: the daemon is told to end
     while it closes the store of before. `unsynced`: the exchange of the stores cannot be synced."""
     made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "j")
     for member in made.members:
@@ -165,3 +165,20 @@ def test_a_server_with_a_custom_volume_does_not_join(two: Cluster) -> None:
     two[2].post(_VOLUMES.format("own"), {"name": "mine"})
     with pytest.raises(ApiError, match="still has custom volumes: mine"):
         two[2].put("/1.0/cluster", two.join_request(two[2]))
+
+
+def test_a_removal_whose_first_step_is_committed_late_is_taken_back(two: Cluster) -> None:
+    """There was nothing to take back when it failed. Then the member was leaving for ever, and never voted again."""
+    first, second = two.members
+    two.join(second)
+    slow = Path(f"{first.directory}.slow")
+    slow.touch()
+    with pytest.raises(ApiError, match="outcome unknown"):
+        first.delete("/1.0/cluster/members/m2")
+    slow.unlink()
+    first.post("/1.0/profiles", {"name": "after"})
+
+    def phases() -> set[str]:
+        return {one["phase"] for one in first.get("/internal/cluster/status")["members"]}
+
+    within(20, "both are members", lambda: phases() == {"member"})
