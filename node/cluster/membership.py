@@ -41,6 +41,7 @@ logger = structlog.get_logger(__name__)
 LEAVE_LIMIT = 30.0
 """Seconds in which a leaving member must have lost its vote."""
 
+_CLUSTERED = "the node is already part of a cluster"
 _REMOVALS = "removals"
 _KEEP_AGAIN = 5.0
 """Seconds between two looks for removals that have failed, and could not be taken back at once."""
@@ -190,11 +191,13 @@ class Membership:
         join = Join(node, self._sessions, self._endpoints, self._nouns, wanted, addresses)
 
         async def run(_operation: Operation) -> None:
-            if self._join is not None or rules.is_clustered(node.store.view()):
-                raise NodeError("the node is already part of a cluster")
+            if self._join is not None:
+                raise NodeError(_CLUSTERED)
             self._join = join
             try:
                 async with node.locks.hold("cluster", "join"):
+                    if rules.is_clustered(node.store.view()):  # It may have founded one while this waited.
+                        raise NodeError(_CLUSTERED)
                     await join.run()
             finally:
                 self._join = None

@@ -182,3 +182,20 @@ def test_a_removal_whose_first_step_is_committed_late_is_taken_back(two: Cluster
         return {one["phase"] for one in first.get("/internal/cluster/status")["members"]}
 
     within(20, "both are members", lambda: phases() == {"member"})
+
+
+def test_who_is_founding_a_cluster_does_not_join_another(two: Cluster) -> None:
+    """The join began when that had ended. It threw the new cluster away, or its key when it failed."""
+    joiner, slow = two[2], Path(f"{two[2].directory}.slow")
+    joiner.patch("/1.0", {"config": {"core.https_address": joiner.address}})
+    slow.touch()
+    with ThreadPoolExecutor() as threads:
+        founding = threads.submit(joiner.put, "/1.0/cluster", {"enabled": True, "server_name": "own"})
+        within(3, "it is founding", (joiner.directory / "cluster.key").exists)
+        join = threads.submit(joiner.put, "/1.0/cluster", two.join_request(joiner))
+        wait([join], 1)
+        slow.unlink()
+    founding.result()
+    with pytest.raises(ApiError, match="already part of a cluster"):
+        join.result()
+    assert joiner.get("/1.0/cluster")["server_name"] == "own"
