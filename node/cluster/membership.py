@@ -44,7 +44,7 @@ LEAVE_LIMIT = 30.0
 _CLUSTERED = "the node is already part of a cluster"
 _REMOVALS = "removals"
 _KEEP_AGAIN = 5.0
-"""Seconds between two looks for removals that have failed, and could not be taken back at once."""
+"""Seconds between two tries to take back a removal that has failed."""
 
 
 class _Removal(msgspec.Struct):
@@ -63,6 +63,7 @@ class Membership:
         self._endpoints = endpoints
         self._nouns = nouns
         self._join: Join | None = None
+        self._not_kept = trio.Event()  # set when a removal that failed could not be taken back
 
     # Looking
 
@@ -291,6 +292,7 @@ class Membership:
             )
         except NodeError as error:
             logger.warning("a removal that failed is not taken back yet", member=number, error=str(error))
+            self._not_kept.set()
         else:
             self._node.notes.delete(_REMOVALS, str(number))
 
@@ -301,9 +303,10 @@ class Membership:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(remains.tend, self._node, self._nouns, own)
             while True:
+                await self._not_kept.wait()
                 await trio.sleep(_KEEP_AGAIN)
-                if self._node.notes.names(_REMOVALS):
-                    await self._keep_all(own)
+                self._not_kept = trio.Event()
+                await self._keep_all(own)
 
     async def _keep_all(self, own: Log) -> None:
         await own.caught_up()
