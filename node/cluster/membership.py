@@ -86,13 +86,13 @@ class Membership:
                 if rules.is_clustered(node.store.view()):
                     raise NodeError("inconsistent state: found leftover cluster certificate")
                 address = advertised(node.settings.all())
-                # It stays when this fails, since it may be committed yet. The next start removes it from a server that
-                # is in no cluster.
+                # It stays when this fails. The next start removes it from a server that is in no cluster.
                 keypair.save(node.directory, "cluster", node.own)
                 await node.store.transact(
                     lambda draft: rules.bootstrap(draft, node.member, name, address, node.own.certificate),
                     author=author,
                     request="PUT /1.0/cluster",
+                    waits=True,
                 )
                 await self._endpoints.replace_own(keypair.make(), author, "PUT /1.0/cluster")
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.conftest import POOL, PREFIX
-from tests.harness.daemons import ApiError, Cluster, within
+from tests.harness.daemons import PASSWORD, ApiError, Cluster, within
 
 pytestmark = pytest.mark.slow
 
@@ -19,9 +19,11 @@ import os, sys, threading, time, trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node import cli, durable
+from lxdnode.node.cluster import membership
 from lxdnode.node.cluster.join import Join
 from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.sessions import Session
+from lxdnode.node.server.endpoints import Endpoints
 def flagged(word):
     return os.path.exists(os.environ["LXD_DIR"] + "." + word)
 def slow(descriptor, sync=os.fdatasync):
@@ -52,6 +54,8 @@ def sync_folder(folder, sync=durable.sync_folder):
 Session.end, durable.sync_folder = end, sync_folder
 os.fdatasync, find("dir").create = slow, create
 Join._catch_up, Nouns.settle_own = held("caught-up", Join._catch_up), held("parts", Nouns.settle_own)
+Endpoints._await_others, Nouns.remove_own = held("key", Endpoints._await_others), held("emptied", Nouns.remove_own)
+membership.LEAVE_LIMIT = 8.0
 cli.main()
 """
 _VOLUMES = "/1.0/storage-pools/{}/volumes/custom"
@@ -62,7 +66,8 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """A cluster of one, and a server that will join it. Files DIRECTORY.WORD change what a daemon does. `slow`: its
     threads' syncs wait. `caught-up`, `parts`: its join waits after that step. `parts-fails`: it fails there. `takes`: a
     pool on `dir` is taken with what is in it, as those on LVM and ZFS are. `ends`: the daemon is told to end
-    while it closes the store of before. `unsynced`: the exchange of the stores cannot be synced."""
+    while it closes the store of before. `unsynced`: the exchange of the stores cannot be synced. `key-fails`: it
+    cannot take another key. `emptied`: it waits when it leaves."""
     made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "j")
     for member in made.members:
         member.program = [sys.executable, "-c", _PROGRAM]
@@ -199,3 +204,23 @@ def test_who_is_founding_a_cluster_does_not_join_another(two: Cluster) -> None:
     with pytest.raises(ApiError, match="already part of a cluster"):
         join.result()
     assert joiner.get("/1.0/cluster")["server_name"] == "own"
+
+
+def _found_in_vain(two: Cluster, word: str, error: str) -> None:
+    """The second server is told that it has founded no cluster, with a flag that stays set."""
+    config = {"core.https_address": two[2].address, "core.trust_password": PASSWORD}
+    two[2].patch("/1.0", {"config": config})
+    Path(f"{two[2].directory}.{word}").touch()
+    with pytest.raises(ApiError, match=error):
+        two[2].put("/1.0/cluster", {"enabled": True, "server_name": "own"})
+
+
+def test_who_may_yet_have_founded_a_cluster_does_not_join_another(two: Cluster) -> None:
+    _found_in_vain(two, "slow", "outcome unknown")
+    with ThreadPoolExecutor() as threads:
+        join = threads.submit(two[2].put, "/1.0/cluster", two.join_request(two[2]))
+        wait([join], 1)
+        Path(f"{two[2].directory}.slow").unlink()
+    with pytest.raises(ApiError, match="already part of a cluster"):
+        join.result()
+    assert (two[2].directory / "server.key").read_text() != (two[2].directory / "cluster.key").read_text()
