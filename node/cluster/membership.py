@@ -108,6 +108,7 @@ class Membership:
         check_entities(joiner)
         check_certificate(certificate)
         await node.store.barrier()
+        await self._endpoints.part_keys()
 
         def rule(draft: Draft) -> Accepted:
             wanted = Member(

@@ -148,6 +148,19 @@ class Endpoints:
                 logger.warning("this member's own key is still the cluster's", why=str(error))
                 await trio.sleep(_AGAIN)
 
+    async def part_keys(self) -> None:
+        """Before a first joiner gets the cluster's key: the founding may have broken off while that was still this
+        member's own. NodeError when it stays so."""
+        if self._is_alone_with_one_key():
+            async with self._node.locks.hold("cluster", "accept"):  # The founding may be at it, or another joiner.
+                if self._is_alone_with_one_key():
+                    await self.replace_own(keypair.make(), f"member:{self._node.member}", "a key of its own")
+
+    def _is_alone_with_one_key(self) -> bool:
+        view = self._node.store.view()
+        keys = [member.fingerprint for member in rules.members(view)]
+        return rules.is_clustered(view) and keys == [self._node.shown.fingerprint]
+
     async def _announce(self, fingerprint: str, author: str, request: str) -> None:
         def rule(draft: Draft) -> None:
             # The key in place may be known only as the one to come, when the last step towards it has failed.

@@ -1,5 +1,6 @@
 """Joins during which something else happens, and what one that fails leaves of the server that it was."""
 
+import shutil
 import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -224,3 +225,17 @@ def test_who_may_yet_have_founded_a_cluster_does_not_join_another(two: Cluster) 
     with pytest.raises(ApiError, match="already part of a cluster"):
         join.result()
     assert (two[2].directory / "server.key").read_text() != (two[2].directory / "cluster.key").read_text()
+
+
+@pytest.mark.parametrize(("word", "error"), [("slow", "outcome unknown"), ("key-fails", "the host refuses")])
+def test_no_joiner_gets_the_first_members_own_key(two: Cluster, word: str, error: str) -> None:
+    """The founding broke off before that had another one. Whoever was removed later could pose as it."""
+    joiner, first = two.members
+    _found_in_vain(two, word, error)
+    Path(f"{first.directory}.{word}").unlink()
+    within(10, "it is founded", lambda: first.get("/1.0/cluster")["enabled"])
+    joiner.stop()
+    shutil.rmtree(joiner.directory)
+    joiner.start().wait_ready()
+    joiner.put("/1.0/cluster", {**two.join_request(joiner, first), "member_config": []})
+    assert (joiner.directory / "cluster.key").read_text() != (first.directory / "server.key").read_text()
