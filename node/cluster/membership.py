@@ -39,7 +39,7 @@ from lxdnode.raft.transport import BROKEN
 logger = structlog.get_logger(__name__)
 
 LEAVE_LIMIT = 30.0
-"""Seconds in which a leaving member must have lost its vote."""
+"""Seconds in which a leaving member must have lost its vote, and again in which it must say that it has left."""
 
 _CLUSTERED = "the node is already part of a cluster"
 _REMOVALS = "removals"
@@ -338,9 +338,10 @@ class Membership:
 
     async def _tell_reset(self, leaving: Member, stream: trio.abc.Stream) -> None:
         try:
-            (await request(stream, "PUT", "/1.0/cluster", {"enabled": False})).metadata()
-        except NodeError as error:
-            logger.warning("a removed member did not reset itself", member=leaving.name, error=str(error))
+            with trio.fail_after(LEAVE_LIMIT):
+                (await request(stream, "PUT", "/1.0/cluster", {"enabled": False})).metadata()
+        except (NodeError, trio.TooSlowError) as error:
+            logger.warning("a removed member did not reset itself", member=leaving.name, error=str(error) or "silent")
 
     # Raft
 

@@ -239,3 +239,11 @@ def test_no_joiner_gets_the_first_members_own_key(two: Cluster, word: str, error
     joiner.start().wait_ready()
     joiner.put("/1.0/cluster", {**two.join_request(joiner, first), "member_config": []})
     assert (joiner.directory / "cluster.key").read_text() != (first.directory / "server.key").read_text()
+
+
+def test_a_removed_member_that_hangs_holds_up_no_removal(two: Cluster) -> None:
+    """Its answer was waited for without end, and with the lock that each later removal needs."""
+    two.join(two[2])
+    Path(f"{two[2].directory}.emptied").touch()
+    two[1].ask("DELETE", "/1.0/cluster/members/m2", timeout=20)
+    assert two[1].get("/1.0/cluster/members") == ["/1.0/cluster/members/m1"]
