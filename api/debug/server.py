@@ -3,25 +3,23 @@
 Owns its listener, which follows `core.debug_address`, and the pages; refuses to look into the process
 (`sampling.py`)."""
 
-from collections.abc import Awaitable, Callable
-from functools import partial
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
 
+import h11
 import structlog
 import trio
-from hypercorn.app_wrappers import ASGIWrapper
-from hypercorn.config import Config
-from hypercorn.events import Closed, Event, RawData
-from hypercorn.trio.tcp_server import TCPServer
-from hypercorn.trio.worker_context import WorkerContext
-from hypercorn.typing import ConnectionState
-from quart import Response, request
-from quart_trio import QuartTrio
 
 from lxdnode.api.debug import sampling
 from lxdnode.api.debug.pprof import Stack, encode
+from lxdnode.api.listener import accept
+from lxdnode.api.request import fields
+from lxdnode.node.errors import Invalid
 from lxdnode.node.node import Node
 from lxdnode.node.settings.keys import DEBUG_ADDRESS, on_loopback
 from lxdnode.node.settings.records import SETTINGS
+from lxdnode.node.wire import heads
 from lxdnode.raft.lateness import BOUNDS
 from lxdnode.raft.log import Log
 
@@ -31,6 +29,11 @@ _AGAIN = 60.0
 """Seconds until a server that has ended is started again."""
 LONGEST = 300.0
 """Seconds that one profile may take."""
+_MOST_CONNECTIONS = 32
+"""At a time; further ones wait."""
+_PATIENCE = 30.0
+"""Seconds that a client has to ask, and as many to take the answer."""
+_BINARY = "application/octet-stream"
 _PAGES = {
     "profile?seconds=30": "processor time, for `go tool pprof` and speedscope",
     "heap?seconds=30": "memory that is taken within that time and kept, for the same",
@@ -38,6 +41,13 @@ _PAGES = {
     "mutex": "objects that are worked on, and by what",
     "lateness": "how late the steps of Raft began, since the start",
 }
+
+
+@dataclass(frozen=True)
+class _Page:
+    body: bytes
+    status: int = 200
+    type: str = "text/plain; charset=utf-8"
 
 
 async def follow(node: Node, own: Log) -> None:
@@ -56,83 +66,108 @@ async def follow(node: Node, own: Log) -> None:
 async def _listen(node: Node, address: str) -> None:
     """Serves the pages at an address, which may come about later: that of an interface that is not up yet."""
     host, _colon, port = on_loopback(address).rpartition(":")
-    app, config, context = _pages(node), Config(), WorkerContext(None)
-    config.accesslog = config.errorlog = None
-    handler = partial(_Connection, ASGIWrapper(app), config, context, ConnectionState({}))
+    server = _Server(node)
     while True:
         try:
-            await trio.serve_tcp(handler, int(port), host=host.strip("[]"))
+            listeners = await trio.open_tcp_listeners(int(port), host=host.strip("[]"))
+            async with trio.open_nursery() as nursery:
+                for listener in listeners:
+                    nursery.start_soon(server.accept, listener.socket, nursery)
         except* Exception as errors:  # Nothing here may end the daemon.
             logger.error("the debug server has ended", address=address, exc_info=errors)
         await trio.sleep(_AGAIN)
 
 
-class _Connection(TCPServer):
-    """One that can be cancelled: hypercorn's own waits for ever for a client that reads nothing."""
+class _Server:
+    """One request for each connection, of which the head alone is read. Rejected: hypercorn and Quart, which take any
+    number of connections, speak HTTP/2, and keep 16 MB for each request."""
 
-    async def protocol_send(self, event: Event) -> None:
-        if not isinstance(event, RawData):
-            await super().protocol_send(event)
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._slots = trio.Semaphore(_MOST_CONNECTIONS)
+        self._sampling = trio.Lock()
+
+    async def accept(self, listening: trio.socket.SocketType, nursery: trio.Nursery) -> None:
+        """Until cancelled."""
+        with listening:
+            while True:
+                await self._slots.acquire()
+                try:
+                    nursery.start_soon(self._serve, await accept(listening))
+                except BaseException:
+                    self._slots.release()
+                    raise
+
+    async def _serve(self, accepted: trio.socket.SocketType) -> None:
+        try:
+            with accepted, suppress(h11.ProtocolError, trio.BrokenResourceError, trio.TooSlowError):
+                await self._answer(trio.SocketStream(accepted), heads.Connection(h11.SERVER))
+        finally:
+            self._slots.release()
+
+    async def _answer(self, stream: trio.SocketStream, http: h11.Connection) -> None:
+        with trio.fail_after(_PATIENCE):
+            while (request := http.next_event()) is h11.NEED_DATA:
+                http.receive_data(await stream.receive_some(4096))
+        if not isinstance(request, h11.Request):
             return
-        async with self.send_lock:
-            try:
-                await self.stream.send_all(event.data)
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
-                await self.protocol.handle(Closed())
+        path, _, query = request.target.decode("latin1").partition("?")
+        try:
+            page = await self._find(path, fields(query)) if request.method == b"GET" else _text("GET only\n", 405)
+        except Invalid as error:
+            page = _text(f"{error}\n", 400)
+        headers = [("content-type", page.type), ("content-length", str(len(page.body))), ("connection", "close")]
+        head = http.send(h11.Response(status_code=page.status, headers=headers)) or b""
+        with trio.fail_after(_PATIENCE):
+            await stream.send_all(head if request.method == b"HEAD" else head + page.body)
 
+    async def _find(self, path: str, query: Mapping[str, str]) -> _Page:
+        match path.removeprefix("/debug/pprof"):
+            case "" | "/":
+                return _text("".join(f"/debug/pprof/{page}\t{what}\n" for page, what in _PAGES.items()))
+            case "/profile":
+                return await self._sample(sampling.processor, [("samples", "count"), ("cpu", "nanoseconds")], query)
+            case "/heap":
+                types = [("inuse_objects", "count"), ("inuse_space", "bytes")]
+                return await self._sample(sampling.memory, types, query)
+            case "/goroutine":
+                return _tasks(query)
+            case "/mutex":
+                return _text("".join(f"{id}\t{work}\n" for id, work in sorted(self._node.locks.held.items())))
+            case "/lateness":
+                rows = zip((*BOUNDS, float("inf")), self._node.log.lateness.counts, strict=True)
+                return _text("".join(f"up to {bound * 1000:.3g} ms\t{count}\n" for bound, count in rows if count))
+        return _text("not found\n", 404)
 
-def _pages(node: Node) -> QuartTrio:
-    app = QuartTrio("debug", static_folder=None)
-    limiter = trio.CapacityLimiter(1)
-
-    async def sample(look: Callable[[float], Awaitable[sampling.Profile]], types: list[tuple[str, str]]) -> Response:
+    async def _sample(
+        self,
+        look: Callable[[float], Awaitable[sampling.Profile]],
+        types: list[tuple[str, str]],
+        query: Mapping[str, str],
+    ) -> _Page:
         """One profile at a time: each costs the others time."""
-        seconds = _seconds()
+        seconds = _seconds(query)
         if not 0 < seconds <= LONGEST:
             return _text(f"seconds must be more than 0, and at most {LONGEST:g}\n", 400)
-        if not limiter.available_tokens:
+        if self._sampling.locked():
             return _text("another profile is being taken\n", 503)
-        async with limiter:
+        async with self._sampling:
             found = await look(seconds)
-        profile = await trio.to_thread.run_sync(encode, found, types, seconds)
-        return Response(profile, content_type="application/octet-stream")
-
-    @app.get("/debug/pprof/")
-    async def index() -> Response:
-        return _text("".join(f"/debug/pprof/{page}\t{what}\n" for page, what in _PAGES.items()))
-
-    @app.get("/debug/pprof/profile")
-    async def profile() -> Response:
-        return await sample(sampling.processor, [("samples", "count"), ("cpu", "nanoseconds")])
-
-    @app.get("/debug/pprof/heap")
-    async def heap() -> Response:
-        return await sample(sampling.memory, [("inuse_objects", "count"), ("inuse_space", "bytes")])
-
-    @app.get("/debug/pprof/goroutine")
-    async def goroutine() -> Response:
-        found = sampling.tasks()
-        if request.args.get("debug", "1") == "0":
-            stacks = {stack: (count,) for (_name, stack), count in found.items()}
-            return Response(encode(stacks, [("goroutine", "count")]), content_type="application/octet-stream")
-        return _text("\n".join(_described(name, stack, count) for (name, stack), count in found.most_common()))
-
-    @app.get("/debug/pprof/mutex")
-    async def mutex() -> Response:
-        return _text("".join(f"{id}\t{work}\n" for id, work in sorted(node.locks.held.items())))
-
-    @app.get("/debug/pprof/lateness")
-    async def lateness() -> Response:
-        rows = zip((*BOUNDS, float("inf")), node.log.lateness.counts, strict=True)
-        return _text("".join(f"up to {bound * 1000:.3g} ms\t{count}\n" for bound, count in rows if count))
-
-    return app
+        return _Page(await trio.to_thread.run_sync(encode, found, types, seconds), type=_BINARY)
 
 
-def _seconds() -> float:
+def _tasks(query: Mapping[str, str]) -> _Page:
+    found = sampling.tasks()
+    if query.get("debug", "1") == "0":
+        stacks = {stack: (count,) for (_name, stack), count in found.items()}
+        return _Page(encode(stacks, [("goroutine", "count")]), type=_BINARY)
+    return _text("\n".join(_described(name, stack, count) for (name, stack), count in found.most_common()))
+
+
+def _seconds(query: Mapping[str, str]) -> float:
     """How long to look; 0.0 for what is no number."""
     try:
-        return float(request.args.get("seconds", "30"))
+        return float(query.get("seconds", "30"))
     except ValueError:
         return 0.0
 
@@ -141,5 +176,5 @@ def _described(name: str, stack: Stack, count: int) -> str:
     return f"{count} @ {name}\n" + "".join(f"#\t{function}\t{file}:{line}\n" for function, file, line in stack)
 
 
-def _text(content: str, status: int = 200) -> Response:
-    return Response(content, status, content_type="text/plain; charset=utf-8")
+def _text(content: str, status: int = 200) -> _Page:
+    return _Page(content.encode(), status)
