@@ -30,6 +30,8 @@ LINGER = 60.0
 READY_LIMIT = 5.0
 """Seconds that a 202 waits for the feed of its member."""
 _ASK_LIMIT = 2.0
+_ACCEPT_LIMIT = 4.0
+"""Seconds in which a member must accept a feed. One that has just started lets it wait for three."""
 _PING_EVERY, _PONG_LIMIT = 5.0, 10.0
 _FIRST_DELAY, _LAST_DELAY = 0.2, 3.0
 _TYPES = "operation,logging"
@@ -146,7 +148,8 @@ class Feeds:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._end_at_removal, number, nursery.cancel_scope)
-                socket = await wrap_client_stream(nursery, stream, "lxd-node", f"/1.0/events?type={_TYPES}")
+                with trio.fail_after(_ACCEPT_LIMIT):  # The library waits for ever for one that has hung up.
+                    socket = await wrap_client_stream(nursery, stream, "lxd-node", f"/1.0/events?type={_TYPES}")
                 await self._make_good(number, feed)
                 feed.live.set()
                 nursery.start_soon(_keep_alive, socket)

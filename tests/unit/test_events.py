@@ -367,3 +367,21 @@ async def test_an_operation_that_tells_of_a_name_which_is_no_text_is_heard(tmp_p
         while (heard := (await ear.hear())["metadata"])["status"] != "Success":
             pass
         assert heard["metadata"] == {"fs_progress": "no?text"}
+
+
+async def test_a_feed_whose_member_goes_before_it_has_accepted_is_made_anew(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It waited for as long as anybody listened, and `lxc` for the end of each operation of that member."""
+    ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())
+    async with theirs, cluster(tmp_path, 2) as (a, b):
+        await theirs.send_eof()
+        first, connect = [ours], a.node.peers.connect
+
+        async def going(number: int) -> trio.abc.Stream:
+            return first.pop() if first else await connect(number)
+
+        monkeypatch.setattr(a.node.peers, "connect", going)
+        async with listening(a, "?type=operation") as ear:
+            await a.parts.feeds.until_ready(2)
+            await ear.hear_end(begin(b).id)
