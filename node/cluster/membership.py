@@ -337,9 +337,10 @@ class Membership:
             raise Unavailable(f"{error}. Remove it with force if it is gone for good") from error
 
     async def _tell_reset(self, leaving: Member, stream: trio.abc.Stream) -> None:
+        """It is trusted no more, and all other removals wait for this one."""
         try:
             with trio.fail_after(LEAVE_LIMIT):
-                (await request(stream, "PUT", "/1.0/cluster", {"enabled": False})).metadata()
+                (await request(stream, "PUT", "/1.0/cluster", {"enabled": False}, limit=2**16)).metadata()
         except (NodeError, trio.TooSlowError) as error:
             logger.warning("a removed member did not reset itself", member=leaving.name, error=str(error) or "silent")
 

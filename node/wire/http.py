@@ -3,6 +3,7 @@
 Owns one request on one stream, with the body as bytes or as chunks; refuses redirects, proxies and pools (websockets
 and user requests between members go through the tunnel of `api/forward.py`)."""
 
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -111,10 +112,22 @@ class _Chunks(AsyncIterator[bytes]):
 
 
 async def request(
-    stream: trio.abc.Stream, method: str, path: str, body: object = None, headers: Mapping[str, str] | None = None
+    stream: trio.abc.Stream,
+    method: str,
+    path: str,
+    body: object = None,
+    headers: Mapping[str, str] | None = None,
+    *,
+    limit: float = math.inf,
 ) -> Answer:
-    """Sends one request with a JSON body (None: without) and reads the whole answer."""
+    """Sends one request with a JSON body (None: without) and reads the whole answer. NodeError for one of more than
+    `limit` bytes."""
     exchange = Exchange(stream)
     data = b"" if body is None else msgspec.json.encode(body)
     await exchange.send(method, path, {"content-type": "application/json", **(headers or {})}, data)
-    return Answer(exchange.status, exchange.headers, b"".join([chunk async for chunk in exchange.chunks()]))
+    answer = bytearray()
+    async for chunk in exchange.chunks():
+        answer += chunk
+        if len(answer) > limit:
+            raise NodeError(f"the server answers with more than {limit} bytes")
+    return Answer(exchange.status, exchange.headers, bytes(answer))

@@ -1,0 +1,39 @@
+"""A member that was removed is asked to reset itself, and may answer as it likes."""
+
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any, cast
+
+import trio
+import trio.testing
+
+from lxdnode.node.cluster.membership import Membership
+
+
+async def _tell_reset(stream: trio.abc.Stream) -> None:
+    await Membership._tell_reset(cast(Any, None), cast(Any, SimpleNamespace(name="m2")), stream)
+
+
+async def test_an_endless_answer_is_not_kept(nursery: trio.Nursery) -> None:
+    ours, theirs = trio.testing.lockstep_stream_pair()
+    sent = 0
+
+    async def answer() -> None:
+        nonlocal sent
+        await theirs.receive_some()
+        with suppress(trio.BrokenResourceError):
+            await theirs.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000000000\r\n\r\n")
+            while sent < 2**26:
+                await theirs.send_all(bytes(2**16))
+                sent += 2**16
+        await theirs.aclose()
+
+    nursery.start_soon(answer)
+    await _tell_reset(ours)
+    assert sent < 2**22
+
+
+async def test_silence_does_not_hold_up_all_later_removals(autojump_clock: trio.testing.MockClock) -> None:
+    ours, _theirs = trio.testing.memory_stream_pair()
+    with trio.fail_after(3600):
+        await _tell_reset(ours)
