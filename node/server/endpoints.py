@@ -4,8 +4,11 @@ Owns bringing the listener in line with the documents, and the steps to another 
 addresses (`configuration.py` does, and moves the listener first)."""
 
 from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
 from typing import Protocol
 
+import msgspec
 import structlog
 import trio
 
@@ -30,6 +33,11 @@ _AGAIN = 60.0
 """Seconds until a member whose key was not replaced tries again: that others have come back makes no event."""
 _ANSWER_LIMIT = 5.0
 """Seconds that a member has to say that it knows the key which comes."""
+_SHARED = "shared-keys"
+
+
+class _Shared(msgspec.Struct):
+    """The key whose fingerprint the note is called by has been this member's own and the cluster's."""
 
 
 class Listener(Protocol):
@@ -137,16 +145,42 @@ class Endpoints:
                 lambda draft: rules.take_key(draft, node.member, pair), author=author, request=request
             )
 
-    async def keep_key_apart(self, _log: Log) -> None:
-        """Takes another key when this member's own is the cluster's, as that of a first member was in older versions.
-        All members have the cluster's key, and who was removed still has it: with it one could pose as this member."""
-        node = self._node
-        while rules.is_clustered(node.store.view()) and node.own.fingerprint == node.shown.fingerprint:
+    async def keep_key_apart(self, own: Log) -> None:
+        """Takes another key when this member's own is or was the cluster's, as that of a first member was in older
+        versions. All members have the cluster's key, and who was removed still has it: with it one could pose as this
+        member, also when the cluster shows another one by now."""
+        node, shared = self._node, self._note_shared()
+        while rules.is_clustered(node.store.view()) and shared & self._own_keys():
+            before = self._numbers()
             try:
                 await self.replace_own(keypair.make(), f"member:{node.member}", "a key of its own")
             except NodeError as error:
                 logger.warning("this member's own key is still the cluster's", why=str(error))
-                await trio.sleep(_AGAIN)
+                with trio.move_on_after(_AGAIN):  # Who was in the way may be removed.
+                    await own.until(partial(self._are_others, before))
+
+    def _note_shared(self) -> set[str]:
+        """The fingerprints of this member that others have the key of."""
+        node = self._node
+        shared = set(node.notes.names(_SHARED))
+        if rules.is_clustered(node.store.view()):
+            pairs = (node.shown, keypair.load(node.directory, "cluster"))
+            if any(pair and pair.fingerprint == node.own.fingerprint for pair in pairs):
+                shared.add(node.own.fingerprint)
+                with suppress(OSError):  # A full disk must not end the daemon.
+                    node.notes.put(_SHARED, node.own.fingerprint, _Shared())
+        return shared
+
+    def _own_keys(self) -> set[str]:
+        """The one in place, and the one that the others know: the last step between the two may have failed."""
+        found = rules.find_member(self._node.store.view(), self._node.member)
+        return {self._node.own.fingerprint, found.fingerprint if found else ""}
+
+    def _numbers(self) -> list[int]:
+        return [member.number for member in rules.members(self._node.store.view())]
+
+    def _are_others(self, before: list[int]) -> bool:
+        return self._numbers() != before
 
     async def part_keys(self) -> None:
         """Before a first joiner gets the cluster's key: the founding may have broken off while that was still this
