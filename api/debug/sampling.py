@@ -1,5 +1,6 @@
 """What this process does: where its processor time and its memory go, and where its tasks wait."""
 
+import ctypes
 import signal
 import time
 import tracemalloc
@@ -17,6 +18,8 @@ INTERVAL = 0.01
 """Seconds of processor time between two looks."""
 _DEPTH = 25
 """Frames that are kept of each allocation."""
+_RAW = 0
+"""PYMEM_DOMAIN_RAW: the allocator that threads call without the interpreter's lock."""
 
 
 async def processor(seconds: float) -> Profile:
@@ -64,12 +67,21 @@ async def memory(seconds: float) -> Profile:
     """(objects, bytes) that were allocated within so many seconds from now on and are still held, by stack.
 
     What is older is not told: to note it, all of the daemon's life would be slower."""
-    tracemalloc.start(_DEPTH)
+    _start_tracing()
     try:
         await trio.sleep(seconds)
         return await trio.to_thread.run_sync(_held)
     finally:
         tracemalloc.stop()
+
+
+def _start_tracing() -> None:
+    """Of all but the raw allocator. A thread that waits in its hook for the interpreter's lock, as one of zlib does,
+    ends the process by SIGSEGV when tracing stops meanwhile."""
+    raw = (ctypes.c_void_p * 5)()  # PyMemAllocatorEx
+    ctypes.pythonapi.PyMem_GetAllocator(_RAW, raw)
+    tracemalloc.start(_DEPTH)
+    ctypes.pythonapi.PyMem_SetAllocator(_RAW, raw)
 
 
 def _held() -> Profile:

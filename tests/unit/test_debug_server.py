@@ -1,5 +1,7 @@
 """What whoever reaches the debug server can have the daemon keep."""
 
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, cast
@@ -9,6 +11,22 @@ import trio
 
 from lxdnode.api.debug import server
 from tests.harness.api import Client, free_port
+
+_UNPACKING = """
+import os, resource, threading, trio, zlib
+from lxdnode.api.debug import sampling
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+def unpack(packed=zlib.compress(os.urandom(9000))):
+    while True:
+        zlib.decompressobj().decompress(packed, 4096)
+async def look():
+    for _ in range(200):
+        await sampling.memory(0.001)
+        await trio.sleep(0.001)
+threading.Thread(target=unpack, daemon=True).start()
+trio.run(look)
+os._exit(0)
+"""
 
 
 @asynccontextmanager
@@ -42,3 +60,7 @@ async def test_connections_do_not_take_all_descriptors() -> None:
             assert psutil.Process().num_fds() - before < 150
         async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
             assert b"goroutine" in (await Client(stream).ask("GET", "/debug/pprof/")).body
+
+
+def test_a_profile_of_memory_that_ends_while_an_image_is_unpacked_does_not_end_the_process() -> None:
+    assert subprocess.run([sys.executable, "-c", _UNPACKING], timeout=60).returncode == 0
