@@ -222,6 +222,8 @@ class Transport:
         Raises HelloRefused when the other end is not that member of this cluster and epoch, and what breaks the hello.
         """
         try:
+            if member == self._identity.member:  # no true stream would ever take its place, whatever key comes later
+                raise HelloRefused("the other end has the key of this member")
             frames, first = await self._greet(stream, member, is_member=True)
             if self._closed:
                 raise trio.BrokenResourceError("the log is closed")

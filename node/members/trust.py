@@ -149,7 +149,7 @@ class Trust:
     def lasts(self, caller: Caller) -> bool:
         """Whether who was trusted when a websocket, or its operation, began still is. The end of the time of a login or
         a certificate ends no session: it would end the shell of who works for long."""
-        if self._is_of_removed_member(caller):  # It may have named any author.
+        if self._has_lost_membership(caller):  # It may have named any author.
             return False
         kind, _, name = caller.author.partition(":")
         if kind == "certificate":
@@ -161,10 +161,16 @@ class Trust:
     def may_send(self, caller: Caller) -> bool:
         """Whether a request goes on that has waited for its slot or its body. A member that passes one on judges its
         client itself: this one may not know that client yet."""
-        return self.lasts(caller) if caller.member is None else not self._is_of_removed_member(caller)
+        return self.lasts(caller) if caller.member is None else not self._has_lost_membership(caller)
 
-    def _is_of_removed_member(self, caller: Caller) -> bool:
-        return caller.member is not None and is_removed(self._store.log.state, caller.member)
+    def _has_lost_membership(self, caller: Caller) -> bool:
+        """Whether it has come by a member that was removed, or with a key that its member has given up since: a removed
+        server may have had that one too."""
+        if caller.member is None:
+            return False
+        found = self._store.view().get(MEMBERS, str(caller.member))
+        is_given_up = found is not None and caller.peer.fingerprint not in (found.fingerprint, found.next_fingerprint)
+        return is_given_up or is_removed(self._store.log.state, caller.member)
 
     def member_of(self, fingerprint: str) -> int:
         """The number of the member that owns a key, joining ones included; 0 for any other, and for one that was

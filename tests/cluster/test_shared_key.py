@@ -2,7 +2,9 @@
 
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -28,6 +30,47 @@ context.load_cert_chain(sys.argv[2] + "/cluster.crt", sys.argv[2] + "/cluster.ke
 connection = http.client.HTTPSConnection(sys.argv[1], context=context)
 connection.request("GET", "/1.0")
 print(json.load(connection.getresponse())["metadata"]["auth"])
+"""
+_CONNECT = """
+import json, msgspec, select, socket, ssl, sys
+context = ssl._create_unverified_context()
+context.load_cert_chain(sys.argv[2] + "/cluster.crt", sys.argv[2] + "/cluster.key")
+def connect(protocol="http/1.1"):
+    context.set_alpn_protocols([protocol])
+    return context.wrap_socket(socket.create_connection(sys.argv[1].split(":"), 5))
+def wait(meanwhile=lambda: None):
+    print("connected", flush=True)
+    while not select.select([sys.stdin], [], [], 0.3)[0]:
+        meanwhile()
+"""
+_HELD_BODY = """
+link, body = connect(), json.dumps({"name": "marker"}).encode()
+link.sendall(b"POST /1.0/profiles HTTP/1.1\\r\\nHost: x\\r\\nContent-Length: %d\\r\\n\\r\\n" % len(body))
+wait()
+link.sendall(body)
+print(link.recv(4096).split()[1].decode())
+"""
+_TOKEN = """
+from lxdnode.api.access import AUTHOR
+link, body = connect(), json.dumps({"source": {"mode": "push", "fingerprint": "a" * 64}})
+lines = ["POST /1.0/images HTTP/1.1", "Host: x", AUTHOR + ": unix:0", f"Content-Length: {len(body)}", "", body]
+link.sendall("\\r\\n".join(lines).encode())
+assert b" 202 " in link.recv(4096)
+wait()
+"""
+_RAFT = """
+from contextlib import suppress
+from lxdnode.raft.transport import encode
+link = connect("lxd-node-raft/1")
+def send(message):
+    with suppress(OSError):
+        link.sendall(encode(message))
+if hello := link.recv(4096):
+    send(msgspec.msgpack.decode(hello[4:]))
+wait(lambda: send({"type": "stale", "term": 0}))
+send({"type": "stale", "term": 1000})
+with suppress(OSError):
+    link.recv(4096)
 """
 
 
@@ -70,3 +113,35 @@ def test_it_takes_another_key_after_the_cluster_has(two: Cluster) -> None:
     first.start().wait_ready()
     first.delete("/1.0/cluster/members/m2?force=1")
     within(10, "the removed one is a stranger", lambda: _second_is(two) == "untrusted")
+
+
+@contextmanager
+def _across_the_removal(two: Cluster, script: str) -> Iterator[list[str]]:
+    """The second connects as the first, is removed, and goes on after the block. The list gets what it says then."""
+    argv = [*host_of(two[2]).enter, sys.executable, "-c", _CONNECT + script, two[1].address, str(two[2].directory)]
+    said: list[str] = []
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as second:
+        assert second.stdout and second.stdout.readline() == "connected\n"
+        two[1].delete("/1.0/cluster/members/m2?force=1")
+        within(10, "the removed one is a stranger", lambda: _second_is(two) == "untrusted")
+        yield said
+        said += second.communicate(timeout=20)[0].split()
+
+
+def test_a_request_that_was_begun_with_the_key_before_changes_nothing(two: Cluster) -> None:
+    with _across_the_removal(two, _HELD_BODY) as said:
+        pass
+    assert said == ["403"] and two[1].request("GET", "/1.0/profiles/marker")[0] == 404
+
+
+def test_a_token_ends_with_the_key_whatever_author_it_names(two: Cluster) -> None:
+    with _across_the_removal(two, _TOKEN):
+        within(5, "it is withdrawn", lambda: not two[1].get("/1.0/operations").get("running"))
+
+
+def test_it_has_no_stream_of_raft_with_itself(two: Cluster) -> None:
+    """No stream of the true member would ever take the place of that one."""
+    with _across_the_removal(two, _RAFT):
+        pass
+    time.sleep(1)
+    assert two[1].get("/internal/cluster/status")["store"]["term"] < 1000
