@@ -158,6 +158,9 @@ class Endpoints:
                 logger.warning("this member's own key is still the cluster's", why=str(error))
                 with trio.move_on_after(_AGAIN):  # Who was in the way may be removed.
                     await own.until(partial(self._are_others, before))
+            except OSError as error:  # The key may be half in place, and must stay known: no other one is announced.
+                logger.warning("this member's own key is still the cluster's", why=f"{error}. Mend that, and restart")
+                return
 
     def _note_shared(self) -> set[str]:
         """The fingerprints of this member that others have the key of."""

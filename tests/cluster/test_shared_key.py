@@ -145,3 +145,10 @@ def test_it_has_no_stream_of_raft_with_itself(two: Cluster) -> None:
         pass
     time.sleep(1)
     assert two[1].get("/internal/cluster/status")["store"]["term"] < 1000
+
+
+def test_a_key_that_cannot_be_written_ends_no_daemon(two: Cluster) -> None:
+    (two[1].directory / "server.new.new").symlink_to("/dev/full")
+    two[1].delete("/1.0/cluster/members/m2?force=1")
+    within(10, "it has tried", lambda: "No space left on device" in two[1].output())
+    two[1].post("/1.0/profiles", {"name": "marker"})
