@@ -8,7 +8,7 @@ from lxdnode.node.settings import logins
 from lxdnode.node.store.documents import Draft, View
 from lxdnode.node.store.levels import newer
 from lxdnode.node.wire.fingerprint import fingerprint_of_pem
-from lxdnode.node.wire.keypair import KeyPair
+from lxdnode.node.wire.keypair import KeyPair, have_one_key
 from lxdnode.raft.transaction import LEVEL
 
 
@@ -30,6 +30,21 @@ def show(draft: Draft, pair: KeyPair) -> None:
     if cluster is None or not cluster.enabled:
         raise Invalid("This server is not in a cluster: lxd-node certificate replaces its own certificate")
     draft.put(CLUSTERS, CLUSTER, msgspec.structs.replace(cluster, certificate=pair.certificate, private_key=pair.key))
+
+
+def check_no_members_key(view: View, pair: KeyPair) -> None:
+    """Invalid for a member's own key: all get that of the cluster, and could pose as that member once removed."""
+    for _id, one in view.all(MEMBERS) if is_clustered(view) else ():
+        is_its = pair.fingerprint == one.next_fingerprint or have_one_key(pair.certificate, one.certificate)
+        if is_its and one.phase != "removed":
+            raise Invalid(f"This key is the own one of member {one.name}: the cluster needs another")
+
+
+def check_not_clusters_key(view: View, pair: KeyPair) -> None:
+    """Invalid for the key of the cluster, which is no secret of one member."""
+    cluster = view.get(CLUSTERS, CLUSTER)
+    if cluster is not None and have_one_key(pair.certificate, cluster.certificate):
+        raise Invalid("This key is the cluster's, which all members have: a member needs one of its own")
 
 
 def members(view: View) -> list[Member]:

@@ -122,7 +122,12 @@ class Endpoints:
     async def replace_shared(self, pair: KeyPair, author: str, request: str) -> None:
         """Has all servers of the cluster show another pair: this one at once, the others as they apply it, who is away
         when it returns."""
-        await self._node.store.transact(lambda draft: rules.show(draft, pair), author=author, request=request)
+
+        def rule(draft: Draft) -> None:
+            rules.check_no_members_key(draft, pair)
+            rules.show(draft, pair)
+
+        await self._node.store.transact(rule, author=author, request=request)
         await self.reconcile_certificate(CLUSTERS.name)
 
     async def replace_own(self, pair: KeyPair, author: str, request: str) -> None:
@@ -132,11 +137,11 @@ class Endpoints:
         node = self._node
         async with node.locks.hold("certificate", request):
             self._check_all_there(node.store.view())
-            await self._announce(pair.fingerprint, author, request)
+            await self._announce(pair, author, request)
             try:
                 await self._await_others()
             except Exception:
-                await self._announce("", author, request)  # who has that key must not be taken for this member
+                await self._announce(None, author, request)  # who has that key must not be taken for this member
                 raise
             keypair.save(node.directory, "server", pair)
             node.own = pair
@@ -198,11 +203,13 @@ class Endpoints:
         keys = [member.fingerprint for member in rules.members(view)]
         return rules.is_clustered(view) and keys == [self._node.shown.fingerprint]
 
-    async def _announce(self, fingerprint: str, author: str, request: str) -> None:
+    async def _announce(self, pair: KeyPair | None, author: str, request: str) -> None:
         def rule(draft: Draft) -> None:
+            if pair is not None:
+                rules.check_not_clusters_key(draft, pair)
             # The key in place may be known only as the one to come, when the last step towards it has failed.
             rules.take_key(draft, self._node.member, self._node.own)
-            rules.announce_key(draft, self._node.member, fingerprint)
+            rules.announce_key(draft, self._node.member, pair.fingerprint if pair else "")
 
         await self._node.store.transact(rule, author=author, request=request)
 

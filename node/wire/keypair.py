@@ -133,6 +133,14 @@ def is_own_make(certificate: str) -> bool:
     return found.issuer == found.subject and [name.value for name in names] == [_ORGANIZATION]
 
 
+def have_one_key(certificate: str, other: str) -> bool:
+    """Whether who may show one of two certificates (PEM; "" for none) can show the other, too."""
+    if not (certificate and other):
+        return False
+    first, second = (x509.load_pem_x509_certificates(one.encode())[0].public_key() for one in (certificate, other))
+    return first == second
+
+
 def check(certificate: str, key: str) -> KeyPair:
     """The pair that somebody brings, both PEM; the certificate may be a chain. Invalid for what no server can show, or
     no client would take: no PEM, a key of another certificate, a time that is not now, a key that is too weak."""

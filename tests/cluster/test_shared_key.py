@@ -11,7 +11,7 @@ import pytest
 
 from lxdnode.node.wire import keypair
 from tests.cluster.conftest import POOL, PREFIX, host_of
-from tests.harness.daemons import Cluster, within
+from tests.harness.daemons import Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
 
@@ -152,3 +152,27 @@ def test_a_key_that_cannot_be_written_ends_no_daemon(two: Cluster) -> None:
     two[1].delete("/1.0/cluster/members/m2?force=1")
     within(10, "it has tried", lambda: "No space left on device" in two[1].output())
     two[1].post("/1.0/profiles", {"name": "marker"})
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_one_pair_is_not_given_to_a_member_and_to_the_cluster(directory: Path, order: int) -> None:
+    """A removal by force replaced it as the cluster's alone, and the removed server could pose as that member."""
+    pair, two = keypair.make(), Cluster(directory / f"both{order}", 2, PREFIX + "k")
+    earlier, later = [
+        ("/internal/certificate", {"certificate": pair.certificate, "key": pair.key}),
+        ("/1.0/cluster/certificate", {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}),
+    ][::order]
+    try:
+        two.start().form(storage_pools=[POOL])
+        two[1].put(*earlier)
+        status = two[1].request("PUT", *later)[0]
+        within(10, "the second has it", lambda: _cluster_key(two[2]) == _cluster_key(two[1]))
+        two[2].end()
+        two[1].delete("/1.0/cluster/members/m2?force=1")
+        assert (_second_is(two), status) == ("untrusted", 400)
+    finally:
+        two.stop()
+
+
+def _cluster_key(member: Daemon) -> str:
+    return (member.directory / "cluster.key").read_text()
