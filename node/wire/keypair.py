@@ -53,7 +53,8 @@ def load(directory: Path, name: str) -> KeyPair | None:
     is finished first."""
     begun = directory / f"{name}.new"
     if begun.exists():
-        _place(directory, name, KeyPair(*json.loads(begun.read_text())))
+        _prepare(directory, name, KeyPair(*json.loads(begun.read_text())))
+        _place(directory, name)
     certificate, key = directory / f"{name}.crt", directory / f"{name}.key"
     if not (certificate.exists() and key.exists()):
         return None
@@ -62,14 +63,29 @@ def load(directory: Path, name: str) -> KeyPair | None:
 
 def save(directory: Path, name: str, pair: KeyPair) -> None:
     """Writes a pair durably, the key readable by its owner alone. Both or neither, also in a crash: a certificate
-    beside another one's key would not load."""
-    _write(directory / f"{name}.new", json.dumps([pair.certificate, pair.key]), 0o600)
-    _place(directory, name, pair)
+    beside another one's key would not load. Nothing is changed before all that takes room is written."""
+    whole = directory / f"{name}.new.new"
+    try:
+        _prepare(directory, name, pair)
+        _write(whole, json.dumps([pair.certificate, pair.key]), 0o600)
+    except OSError:
+        for suffix in ("key", "crt", "new"):
+            (directory / f"{name}.{suffix}.new").unlink(missing_ok=True)
+        raise
+    whole.rename(directory / f"{name}.new")
+    sync_folder(directory)
+    _place(directory, name)
 
 
-def _place(directory: Path, name: str, pair: KeyPair) -> None:
-    _write(directory / f"{name}.key", pair.key, 0o600)
-    _write(directory / f"{name}.crt", pair.certificate, 0o644)
+def _prepare(directory: Path, name: str, pair: KeyPair) -> None:
+    _write(directory / f"{name}.key.new", pair.key, 0o600)
+    _write(directory / f"{name}.crt.new", pair.certificate, 0o644)
+
+
+def _place(directory: Path, name: str) -> None:
+    for suffix in ("key", "crt"):
+        (directory / f"{name}.{suffix}.new").rename(directory / f"{name}.{suffix}")
+    sync_folder(directory)
     (directory / f"{name}.new").unlink()
 
 
@@ -179,10 +195,7 @@ def validity(certificate: str) -> str:
 
 
 def _write(path: Path, text: str, mode: int) -> None:
-    temporary = path.with_name(path.name + ".new")
-    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "w") as file:
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "w") as file:
         file.write(text)
         file.flush()
         os.fsync(file.fileno())
-    temporary.rename(path)
-    sync_folder(path.parent)

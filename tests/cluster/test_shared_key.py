@@ -15,7 +15,7 @@ from tests.harness.daemons import Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
 
-_OLDER = """
+OLDER = """
 from lxdnode.node import cli
 from lxdnode.node.server.endpoints import Endpoints
 async def nothing(*_arguments):
@@ -79,7 +79,7 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
     """The first has just been upgraded. The second is away, so that the first cannot take another key."""
     made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "k")
     first, program = made[1], made[1].program
-    first.program = [sys.executable, "-c", _OLDER]
+    first.program = [sys.executable, "-c", OLDER]
     try:
         made.start().form(storage_pools=[POOL])
         made[2].end()

@@ -1,5 +1,7 @@
 """Which key a member has, and by which the others know it: there is always one that is both."""
 
+import errno
+import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
@@ -55,3 +57,22 @@ async def test_a_key_that_is_replaced_again_after_a_failure_stays_known(
     assert node.own is not own
     monkeypatch.setattr(endpoints, "_await_others", look)
     await endpoints.replace_own(keypair.make(), "test", "test")
+
+
+@pytest.mark.parametrize("fitting", [0, 1, 2])
+def test_a_pair_that_does_not_fit_changes_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fitting: int
+) -> None:
+    """The new key lay beside the old certificate, and no daemon started before there was room to finish that."""
+    old, left, opened = keypair.load_or_make(tmp_path, "server"), iter(range(fitting)), os.open
+
+    def open_while_it_fits(path: Path, flags: int, mode: int = 0o777) -> int:
+        if flags & os.O_CREAT and next(left, None) is None:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return opened(path, flags, mode)
+
+    monkeypatch.setattr(os, "open", open_while_it_fits)
+    with pytest.raises(OSError, match="No space"):
+        keypair.save(tmp_path, "server", keypair.make())
+    assert keypair.load(tmp_path, "server") == old
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["server.crt", "server.key"]

@@ -9,7 +9,7 @@ import pytest
 from lxdnode.node.wire import keypair
 
 
-def test_each_name_of_a_pair_is_durable_before_the_next_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pair_is_durable_as_a_whole_while_it_is_placed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real, synced = os.fsync, list[list[str]]()
 
     def fsync(descriptor: int) -> None:
@@ -20,11 +20,26 @@ def test_each_name_of_a_pair_is_durable_before_the_next_step(tmp_path: Path, mon
     monkeypatch.setattr(os, "fsync", fsync)
     keypair.save(tmp_path, "server", pair := keypair.make())
     assert synced == [
-        ["server.new"],
-        ["server.key", "server.new"],
+        ["server.crt.new", "server.key.new", "server.new"],
         ["server.crt", "server.key", "server.new"],
     ]
     assert keypair.load(tmp_path, "server") == pair
+
+
+@pytest.mark.parametrize("renames", [0, 1, 2])
+def test_a_save_that_breaks_off_leaves_one_pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renames: int) -> None:
+    old, new = keypair.load_or_make(tmp_path, "server"), keypair.make()
+    real, left = Path.rename, iter(range(renames))
+
+    def rename(path: Path, target: Path) -> Path:
+        if next(left, None) is None:
+            raise SystemExit
+        return real(path, target)
+
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(Path, "rename", rename)
+        keypair.save(tmp_path, "server", new)
+    assert keypair.load(tmp_path, "server") == (new if renames else old)
 
 
 def test_text_around_a_certificate_is_passed_over() -> None:

@@ -1,0 +1,56 @@
+"""A member that is to take another key while its disk has room for some of the files at most."""
+
+import os
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from lxdnode.node.wire import keypair
+from tests.cluster.conftest import POOL, PREFIX
+from tests.cluster.test_shared_key import OLDER
+from tests.cluster.test_store_faults import fill
+from tests.harness.daemons import Cluster, Daemon, within
+from tests.harness.namespaces import run
+
+pytestmark = pytest.mark.slow
+_PAGE = os.sysconf("SC_PAGE_SIZE")
+
+
+@pytest.fixture
+def small(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
+    """A cluster of one on a small disk, whose own key is the cluster's."""
+    made = Cluster(directory / tmp_path.name[-8:], 1, PREFIX + "f")
+    first, program = made[1], made[1].program
+    first.directory.mkdir(mode=0o711, parents=True)
+    run("mount", "-t", "tmpfs", "-o", "size=32m", "keys", str(first.directory))
+    first.program = [sys.executable, "-c", OLDER]
+    try:
+        made.start().form(storage_pools=[POOL])
+        first.end()
+        first.program = program
+        yield first
+    finally:
+        made.stop()
+        run("umount", str(first.directory))
+
+
+@pytest.mark.parametrize("pages", [0, 1, 2, 3])
+def test_a_member_whose_new_key_does_not_fit_runs_on(small: Daemon, pages: int) -> None:
+    """It ended at each start."""
+    (small.directory / "reserve").unlink()
+    ballast = fill(small)
+    os.truncate(ballast, ballast.stat().st_size - pages * _PAGE)
+    before = keypair.load(small.directory, "server")
+    small.start().wait_ready_without_quorum()
+
+    def has_tried() -> bool:
+        assert small.process is not None
+        assert small.process.poll() is None, small.output()[-500:]
+        is_new = before is not None and (small.directory / "server.crt").read_text() != before.certificate
+        return is_new or "own key is still the cluster's" in small.output()
+
+    within(10, "it has tried", has_tried)
+    small.kill()
+    small.start().wait_ready_without_quorum()
