@@ -234,11 +234,12 @@ class _Daemon:
         said = ""
         while True:
             try:
-                started = await node.store.transact(
-                    lambda draft: rules.start(draft, node.member, node.own, VERSION),
-                    author="daemon",
-                    request="start",
-                )
+                async with node.locks.hold("certificate", "start"):  # It takes back a key that is announced.
+                    started = await node.store.transact(
+                        lambda draft: rules.start(draft, node.member, node.own, VERSION),
+                        author="daemon",
+                        request="start",
+                    )
             except Unavailable as error:
                 if str(error) != said:
                     logger.warning("this start is not recorded yet", error=str(error))

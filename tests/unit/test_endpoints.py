@@ -9,10 +9,12 @@ from typing import cast
 import pytest
 import trio
 
+from lxdnode.node.daemon import _Daemon
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.members import rules
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.node import Locks, Node
+from lxdnode.node.operations.events import Events
 from lxdnode.node.server.endpoints import Endpoints, Listener
 from lxdnode.node.store.documents import Draft
 from lxdnode.node.store.store import Store
@@ -23,10 +25,7 @@ from lxdnode.raft.state import State
 from lxdnode.raft.transaction import Outcome, Transaction
 
 
-async def test_a_key_that_is_replaced_again_after_a_failure_stays_known(
-    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The quorum is lost when the new key is in place already. Who repeats the command had locked the member out."""
+async def _alone(tmp_path: Path, nursery: trio.Nursery) -> tuple[SimpleNamespace, Endpoints]:
     own = keypair.load_or_make(tmp_path, "server")
     draft = Draft(State())
     document = Member(number=1, voter=True, fingerprint=own.fingerprint, certificate=own.certificate, proves_of=0)
@@ -38,7 +37,15 @@ async def test_a_key_that_is_replaced_again_after_a_failure_stays_known(
     node = SimpleNamespace(
         directory=tmp_path, store=store, member=1, own=own, shown=own, locks=Locks(), members=members
     )
-    endpoints = Endpoints(cast(Node, node), cast(Listener, listener))
+    return node, Endpoints(cast(Node, node), cast(Listener, listener))
+
+
+async def test_a_key_that_is_replaced_again_after_a_failure_stays_known(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The quorum is lost when the new key is in place already. Who repeats the command had locked the member out."""
+    node, endpoints = await _alone(tmp_path, nursery)
+    own, store, log = node.own, node.store, cast(Log, node.store.log)
     commit = log.commit
 
     async def lose_quorum(transaction: Transaction, timeout: float = 5.0) -> Outcome:
@@ -76,3 +83,25 @@ def test_a_pair_that_does_not_fit_changes_nothing(
         keypair.save(tmp_path, "server", keypair.make())
     assert keypair.load(tmp_path, "server") == old
     assert sorted(path.name for path in tmp_path.iterdir()) == ["server.crt", "server.key"]
+
+
+async def test_a_start_that_is_recorded_late_takes_no_announced_key_back(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The member went on to a key that nobody knew. Had it died just then, nobody would have let it in again."""
+    node, endpoints = await _alone(tmp_path, nursery)
+    node.operations, recorded = SimpleNamespace(belong_to=lambda *_: None), trio.Event()
+
+    async def start_meanwhile() -> None:
+        nursery.start_soon(_Daemon(tmp_path, None, Events())._record_start, cast(Node, node), recorded)
+        with trio.move_on_after(0.5):
+            await recorded.wait()
+
+    def look(_pair: object) -> None:
+        view = node.store.view()
+        assert node.own.fingerprint in rules.pins(view, rules.members(view)[0])
+
+    monkeypatch.setattr(endpoints, "_await_others", start_meanwhile)
+    monkeypatch.setattr(endpoints, "show", look)
+    await endpoints.replace_own(keypair.make(), "test", "test")
+    await recorded.wait()
