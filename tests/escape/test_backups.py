@@ -202,7 +202,7 @@ async def test_a_small_backup_of_much_leaves_the_host_room(tmp_path: Path) -> No
             await archive.inflate(tmp_path / "backup", tmp_path / "plain")
         assert os.statvfs(tmp_path).f_bavail > 0
     finally:
-        run("umount", str(tmp_path))
+        run("umount", "--lazy", str(tmp_path))  # The first process of the jail may have its output open still.
 
 
 def test_a_static_address_says_nothing_else(server: Daemon, files: bytes) -> None:
