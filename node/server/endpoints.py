@@ -159,7 +159,7 @@ class Endpoints:
             before = self._numbers()
             try:
                 await self.replace_own(keypair.make(), f"member:{node.member}", "a key of its own")
-            except (NodeError, OSError) as error:  # The log may have room where the key has none.
+            except NodeError as error:
                 logger.warning("this member's own key is still the cluster's", why=str(error))
                 with trio.move_on_after(_AGAIN):  # Who was in the way may be removed.
                     await own.until(partial(self._are_others, before))
