@@ -40,11 +40,15 @@ def check_no_members_key(view: View, pair: KeyPair) -> None:
             raise Invalid(f"This key is the own one of member {one.name}: the cluster needs another")
 
 
-def check_not_clusters_key(view: View, pair: KeyPair) -> None:
-    """Invalid for the key of the cluster, which is no secret of one member."""
+def check_own_key(view: View, number: int, certificate: str) -> None:
+    """Invalid when the key of a certificate is no secret of the member with that number: the cluster's, or another
+    member's."""
     cluster = view.get(CLUSTERS, CLUSTER)
-    if cluster is not None and have_one_key(pair.certificate, cluster.certificate):
+    if cluster is not None and have_one_key(certificate, cluster.certificate):
         raise Invalid("This key is the cluster's, which all members have: a member needs one of its own")
+    for _id, other in view.all(MEMBERS):
+        if other.number != number and other.phase != "removed" and have_one_key(certificate, other.certificate):
+            raise Invalid(f"This key is another member's, that of {other.name}: a member needs one of its own")
 
 
 def members(view: View) -> list[Member]:
@@ -191,6 +195,7 @@ def accept(draft: Draft, joiner: Member) -> Member:
         number = max(number, other.number + 1)
         if other.phase != "removed":
             _check_distinct(other, joiner)
+    check_own_key(draft, number, joiner.certificate)
     accepted = msgspec.structs.replace(joiner, number=number, phase="joining", voter=False)
     draft.put(MEMBERS, str(number), accepted)
     draft.name(KIND, joiner.name, str(number))

@@ -206,7 +206,7 @@ class Endpoints:
     async def _announce(self, pair: KeyPair | None, author: str, request: str) -> None:
         def rule(draft: Draft) -> None:
             if pair is not None:
-                rules.check_not_clusters_key(draft, pair)
+                rules.check_own_key(draft, self._node.member, pair.certificate)
             # The key in place may be known only as the one to come, when the last step towards it has failed.
             rules.take_key(draft, self._node.member, self._node.own)
             rules.announce_key(draft, self._node.member, pair.fingerprint if pair else "")

@@ -1,0 +1,53 @@
+"""A server that joins with a key which others have: whoever of them is removed could pose as it."""
+
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from lxdnode.node.wire import keypair
+from lxdnode.node.wire.keypair import KeyPair
+from tests.cluster.conftest import POOL, PREFIX
+from tests.harness.daemons import Cluster
+
+pytestmark = pytest.mark.slow
+
+
+def _certified_again(pair: KeyPair) -> KeyPair:
+    """The same key with another certificate, as an authority gives for another name or year."""
+    old, key = x509.load_der_x509_certificate(pair.der), serialization.load_pem_private_key(pair.key.encode(), None)
+    assert isinstance(key, ec.EllipticCurvePrivateKey)
+    times = old.not_valid_before_utc, old.not_valid_after_utc
+    builder = x509.CertificateBuilder(old.issuer, old.subject, key.public_key(), 1, *times, list(old.extensions))
+    return KeyPair(builder.sign(key, hashes.SHA384()).public_bytes(serialization.Encoding.PEM).decode(), pair.key)
+
+
+@pytest.mark.parametrize("whose", ["cluster", "server"])
+def test_it_is_refused(directory: Path, whose: str) -> None:
+    two = Cluster(directory / whose, 2, PREFIX + "j")
+    try:
+        two.start()[1].found(storage_pools=[POOL])
+        known = keypair.load(two[1].directory, whose)
+        assert known is not None
+        pair = _certified_again(known)
+        two[2].put("/internal/certificate", {"certificate": pair.certificate, "key": pair.key})
+        with pytest.raises(AssertionError, match="needs one of its own"):
+            two.join(two[2])
+        assert len(two[1].get("/1.0/cluster/members")) == 1
+    finally:
+        two.stop()
+
+
+def test_a_member_does_not_take_the_key_of_another_later(directory: Path) -> None:
+    two = Cluster(directory / "later", 2, PREFIX + "j")
+    try:
+        two.start().form(storage_pools=[POOL])
+        known = keypair.load(two[1].directory, "server")
+        assert known is not None
+        pair = _certified_again(known)
+        body = {"certificate": pair.certificate, "key": pair.key}
+        assert two[2].request("PUT", "/internal/certificate", body)[0] == 400
+    finally:
+        two.stop()
