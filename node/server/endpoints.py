@@ -173,7 +173,7 @@ class Endpoints:
         shared = set(node.notes.names(_SHARED))
         if rules.is_clustered(node.store.view()):
             pairs = (node.shown, keypair.load(node.directory, "cluster"))
-            if any(pair and pair.fingerprint == node.own.fingerprint for pair in pairs):
+            if any(pair and keypair.have_one_key(pair.certificate, node.own.certificate) for pair in pairs):
                 shared.add(node.own.fingerprint)
                 with suppress(OSError):  # A full disk must not end the daemon.
                     node.notes.put(_SHARED, node.own.fingerprint, _Shared())

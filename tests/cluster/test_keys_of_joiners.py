@@ -1,5 +1,6 @@
 """A server that joins with a key which others have: whoever of them is removed could pose as it."""
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -10,9 +11,16 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from lxdnode.node.wire import keypair
 from lxdnode.node.wire.keypair import KeyPair
 from tests.cluster.conftest import POOL, PREFIX
-from tests.harness.daemons import Cluster
+from tests.harness.daemons import Cluster, within
 
 pytestmark = pytest.mark.slow
+
+_OLDER = """
+from lxdnode.node import cli
+from lxdnode.node.members import rules
+rules.check_own_key = lambda *_arguments: None
+cli.main()
+"""
 
 
 def _certified_again(pair: KeyPair) -> KeyPair:
@@ -49,5 +57,20 @@ def test_a_member_does_not_take_the_key_of_another_later(directory: Path) -> Non
         pair = _certified_again(known)
         body = {"certificate": pair.certificate, "key": pair.key}
         assert two[2].request("PUT", "/internal/certificate", body)[0] == 400
+    finally:
+        two.stop()
+
+
+def test_who_was_let_in_with_the_clusters_key_by_an_older_version_takes_another(directory: Path) -> None:
+    two = Cluster(directory / "older", 2, PREFIX + "j")
+    two[1].program = [sys.executable, "-c", _OLDER]
+    try:
+        two.start()[1].found(storage_pools=[POOL])
+        known = keypair.load(two[1].directory, "cluster")
+        assert known is not None
+        two[2].put("/internal/certificate", {"certificate": _certified_again(known).certificate, "key": known.key})
+        two.join(two[2])
+        within(10, "it has its own", lambda: (two[2].directory / "server.key").read_text() != known.key)
+        two[2].post("/1.0/profiles", {"name": "marker"})
     finally:
         two.stop()
