@@ -6,6 +6,7 @@ were two thirds of the cost of a GET. Its H11Protocol stays, and its websockets.
 
 import http.client
 from collections.abc import Mapping
+from functools import partial
 from time import time
 from typing import Any, cast
 from urllib.parse import unquote
@@ -105,7 +106,7 @@ class Protocol(H11Protocol):
         self._answered = trio.Event()  # whether a websocket is accepted, or its refusal is sent
         self.discarding = trio.CancelScope()  # cancelled once nothing more is read
         super().__init__(
-            ASGIWrapper(self._run_websocket),
+            ASGIWrapper(partial(_run_websocket, app, group, self.discarding)),
             _CONFIG,
             context,
             group,
@@ -196,20 +197,6 @@ class Protocol(H11Protocol):
         else:
             self._accepted.is_websocket = True
             await self._create_stream(h11.Request(method=b"GET", headers=wanted, target=request.target))
-
-    async def _run_websocket(self, scope: Any, receive: Any, send: Any) -> None:
-        """What the handler has left unread is thrown away: hypercorn would wait for ever for room in its queue, and
-        keep the connection."""
-
-        async def discard() -> None:
-            with self.discarding:
-                while True:
-                    await receive()
-
-        try:
-            await self._app(scope, receive, send)
-        finally:
-            self.task_group.spawn(discard)
 
     async def stream_send(self, event: StreamEvent) -> None:
         """A websocket says here that it ended in order, and not that its connection broke: hypercorn calls both
@@ -350,6 +337,23 @@ class Protocol(H11Protocol):
 
     def _encode(self, event: H11SendableEvent) -> bytes:
         return self.connection.send(event) or b""
+
+
+async def _run_websocket(
+    app: App, group: TaskGroup, discarding: trio.CancelScope, scope: Any, receive: Any, send: Any
+) -> None:
+    """What the handler has left unread is thrown away: hypercorn would wait for ever for room in its queue, and keep
+    the connection. As a method it would put each `Protocol` into a cycle, which only the collector frees."""
+
+    async def discard() -> None:
+        with discarding:
+            while True:
+                await receive()
+
+    try:
+        await app(scope, receive, send)
+    finally:
+        group.spawn(discard)
 
 
 def reason(code: int) -> bytes:
