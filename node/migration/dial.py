@@ -35,7 +35,7 @@ class _Connection(WebSocketConnection):
     """trio-websocket's, for a server that may be hostile. That one goes through all frames of a read in one turn of the
     loop, also through thousands of empty ones, and keeps any number of them, and of a refusal."""
 
-    async def open(self, nursery: trio.Nursery) -> None:
+    async def begin(self, nursery: trio.Nursery) -> None:
         """Asks for the websocket, and has it read in the nursery."""
         nursery.start_soon(self._read)
         await self._open_handshake.wait()
@@ -190,5 +190,5 @@ async def _upgrade(nursery: trio.Nursery, stream: Any, host: str, resource: str)
     connection = _Connection(
         stream, client, host=host, path=resource, max_message_size=_LARGEST, receive_buffer_size=_READ
     )
-    await connection.open(nursery)
+    await connection.begin(nursery)
     return connection
