@@ -125,9 +125,14 @@ async def request(
     exchange = Exchange(stream)
     data = b"" if body is None else msgspec.json.encode(body)
     await exchange.send(method, path, {"content-type": "application/json", **(headers or {})}, data)
+    return await whole("the server", exchange, limit)
+
+
+async def whole(who: str, exchange: Exchange, limit: float) -> Answer:
+    """The answer with all of its body. NodeError, which names `who`, for one of more than `limit` bytes."""
     answer = bytearray()
     async for chunk in exchange.chunks():
         answer += chunk
         if len(answer) > limit:
-            raise NodeError(f"the server answers with more than {limit} bytes")
+            raise NodeError(f"{who} answers with more than {limit} bytes")
     return Answer(exchange.status, exchange.headers, bytes(answer))

@@ -16,7 +16,7 @@ import trio
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.wire.fingerprint import fingerprint_of, fingerprint_of_pem
-from lxdnode.node.wire.http import Answer, Exchange
+from lxdnode.node.wire.http import Answer, Exchange, whole
 from lxdnode.node.wire.keepalive import notice_death
 from lxdnode.node.wire.proxies import Proxies
 from lxdnode.node.wire.tls import Records
@@ -167,23 +167,14 @@ async def ask(
 ) -> Answer:
     """A whole answer of at most `limit` bytes. NodeError as of `exchange`, and for one that is larger."""
     async with exchange(url, way, method=method, headers=headers, body=body) as made:
-        return await _whole(url, made, limit)
+        return await whole(url, made, limit)
 
 
 async def post(url: str, way: Way, headers: Mapping[str, str], chunks: AsyncIterator[bytes], *, limit: int) -> Answer:
     """Sends a body, whose `content-length` is in the `headers`, and returns the answer as `ask` does. No redirect is
     followed: the body is gone then."""
     async with _exchange(url, way, "POST", headers, chunks=chunks) as made:
-        return await _whole(url, made, limit)
-
-
-async def _whole(url: str, made: Exchange, limit: int) -> Answer:
-    answer = bytearray()
-    async for chunk in made.chunks():
-        answer += chunk
-        if len(answer) > limit:
-            raise NodeError(f"{url} answers with more than {limit} bytes")
-    return Answer(made.status, made.headers, bytes(answer))
+        return await whole(url, made, limit)
 
 
 @asynccontextmanager
