@@ -14,6 +14,7 @@ import trio.lowlevel
 
 from lxdnode.raft import membership, segments
 from lxdnode.raft.changes import Change, Watch
+from lxdnode.raft.conditions import Conditions
 from lxdnode.raft.core import Message
 from lxdnode.raft.disk import Directory
 from lxdnode.raft.driver import LATE, Driver
@@ -57,7 +58,7 @@ class Log:
         self._disk = Directory(directory, sync="sync" not in self.off)
         self._workers = ThreadWorker("raft journal"), ThreadWorker("raft snapshot")
         self._ends_well = self._closed = False
-        self._advanced, self._leads = trio.Event(), trio.Event()
+        self._conditions, self._leads = Conditions(), trio.Event()
         self._dialled: frozenset[int] = frozenset()
         try:
             self._driver = Driver(
@@ -167,8 +168,12 @@ class Log:
 
         At once when no majority can be reached, or this program cannot apply it, unless the caller has all the time
         (`caught_up`)."""
-        if timeout < float("inf") and self._driver.is_unconfirmable:
-            raise Stale(self.state.index)
+        if self._driver.is_unconfirmable:
+            if timeout < float("inf"):
+                raise Stale(self.state.index)
+        elif self._driver.reads.is_current and not self._closed:
+            await trio.lowlevel.checkpoint()
+            return
         arrived = trio.Event()
         self._driver.reads.begin(arrived.set)
         self._step_soon()
@@ -183,9 +188,8 @@ class Log:
     async def caught_up(self, *, known: bool = False) -> None:
         """Return when all that was committed before is on this disk, however late; `known`: a start will apply it."""
         await self.barrier(float("inf"))
-        index = self.state.index
-        while (self._driver.journal.commit_durable if known else self._driver.journal.durable) < index:
-            await self._advanced.wait()
+        index, journal = self.state.index, self._driver.journal
+        await self._conditions.until(lambda: (journal.commit_durable if known else journal.durable) >= index)
 
     def watch(self, *tables: str) -> Watch:
         """`async with log.watch() as changes: async for change in changes`: each Change behind now, or a Reset.
@@ -200,8 +204,7 @@ class Log:
 
     async def until(self, condition: Callable[[], bool]) -> bool:
         """Return when a condition holds, which is asked after each step; False: this log has ended before."""
-        while not condition() and not self._closed:
-            await self._advanced.wait()
+        await self._conditions.until(lambda: condition() or self._closed)
         return condition()
 
     @property
@@ -277,8 +280,7 @@ class Log:
         self._driver.election.hand_over(trio.current_time(), self._driver.connected)
         self._step_soon()
         with trio.move_on_after(timeout):
-            while self.is_leader and len(self._driver.journal.members.voters) > 1:
-                await self._advanced.wait()
+            await self._conditions.until(lambda: not self.is_leader or len(self._driver.journal.members.voters) < 2)
         return not self.is_leader
 
     def position(self) -> Position:
@@ -363,8 +365,7 @@ class Log:
         if self._nursery is not None and neighbours != self._dialled:
             self._dialled = neighbours
             self._transport.dial_to(neighbours, self._nursery)
-        self._advanced.set()
-        self._advanced = trio.Event()
+        self._conditions.look()
         if driver.core.established:
             self._leads.set()
         elif self._leads.is_set():
@@ -395,4 +396,4 @@ class Log:
         finally:
             self._disk.close()
             self._closed = True
-            self._advanced.set()
+            self._conditions.look()

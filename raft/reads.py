@@ -62,6 +62,12 @@ class Reads:
     def pending(self) -> bool:
         return bool(self._new or self._asked)
 
+    @property
+    def is_current(self) -> bool:
+        """Whether a barrier has nothing to wait for: this member alone votes, and has applied all that is committed."""
+        core = self._core
+        return self._journal.members.voters == (self._own,) and core.established and core.applied >= core.commit
+
     def step(self, now: float) -> None:
         if self._core.term != self._term:
             self._term, self._questions, self._echoes = self._core.term, [], {}

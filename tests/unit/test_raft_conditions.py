@@ -1,0 +1,37 @@
+"""Who waits for a condition of the log (`raft/conditions.py`)."""
+
+import pytest
+import trio
+import trio.testing
+
+from lxdnode.raft.conditions import Conditions
+
+
+async def test_only_the_task_whose_condition_holds_goes_on(nursery: trio.Nursery) -> None:
+    conditions, true, done = Conditions(), set[str](), list[str]()
+
+    async def wait(name: str) -> None:
+        await conditions.until(lambda: name in true)
+        done.append(name)
+
+    nursery.start_soon(wait, "a")
+    nursery.start_soon(wait, "b")
+    await trio.testing.wait_all_tasks_blocked()
+    true.add("b")
+    conditions.look()
+    await trio.testing.wait_all_tasks_blocked()
+    assert done == ["b"]
+
+
+async def test_the_error_of_a_condition_goes_to_who_waits_and_not_to_the_log() -> None:
+    conditions, known = Conditions(), {"a": False}
+
+    async def wait() -> None:
+        with pytest.raises(KeyError):
+            await conditions.until(lambda: known["a"])
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(wait)
+        await trio.testing.wait_all_tasks_blocked()
+        known.clear()
+        conditions.look()
