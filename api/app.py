@@ -10,7 +10,9 @@ from typing import Any, TypeVar, cast
 import structlog
 import trio
 from quart import websocket
+from quart.utils import encode_headers
 from quart.wrappers import Response
+from quart.wrappers.response import DataBody
 from quart_trio import QuartTrio
 from quart_trio.asgi import TrioASGIHTTPConnection
 from quart_trio.wrappers import TrioResponse
@@ -59,6 +61,15 @@ class HTTPRequest(TrioASGIHTTPConnection):
         if response is not None:
             app.allow_origin(scope["path"], headers, response)
             await self._send_response(send, response)
+
+    async def _send_response(self, send: Any, response: Any) -> None:
+        """A body that is in memory goes in one piece."""
+        if isinstance(response.response, DataBody):
+            headers = encode_headers(response.headers)
+            await send({"type": "http.response.start", "status": response.status_code, "headers": headers})
+            await send({"type": "http.response.body", "body": response.response.data})
+        else:
+            await super()._send_response(send, response)
 
     async def _dispatch(self, app: "App", scope: dict[str, Any], receive: Any, send: Any) -> Any:
         """The response, or None when a member has answered the client through the tunnel. A member that is not the
