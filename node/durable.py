@@ -101,7 +101,7 @@ class Notes:
     def delete(self, kind: str, name: str, *, durably: bool = False) -> None:
         """Removes a note; one that is not there is fine. It may be back after a power cut, and is looked at again then,
         unless it is removed `durably`: that is for work that would destroy newer data if it were repeated."""
-        if not (path := self._directory / kind / name).exists():
+        if not (path := self._directory.joinpath(kind, name)).exists():
             return
         self._before_change()
         path.unlink(missing_ok=True)

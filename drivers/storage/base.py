@@ -153,7 +153,7 @@ class Driver(ABC):
     def path(self, volume: Volume) -> Path:
         """Where a volume's files are: those of containers and custom volumes as long as the pool is in use, those of
         snapshots and images while they are `mounted`."""
-        return self.mount_point / volume.path
+        return self.mount_point.joinpath(DIRECTORIES[volume.kind][0], volume.name)
 
     def found(self) -> Iterator[Volume]:
         """The volumes that have a path here, but those of images."""

@@ -4,7 +4,7 @@ Owns which driver holds which pool, and the links from the state directory into 
 them (`storage.py` and `volumes.py` do)."""
 
 from collections.abc import Iterable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 
 import structlog
@@ -29,6 +29,8 @@ class Pools(Keeper[Pool]):
 
     def __init__(self, node: Node) -> None:
         super().__init__(node, NOUN)
+        self._drivers: dict[str, Driver] = {}
+        """By the name of their pool. One creation asks several times, and paths are slow to build."""
 
     async def make(self, record: Pool) -> dict[str, str]:
         member = self._node.member
@@ -49,6 +51,7 @@ class Pools(Keeper[Pool]):
                 await pool.delete()
             else:
                 await pool.unmount()
+        self._drivers.pop(record.name, None)
 
     async def _has_unknown(self, record: Pool) -> bool:
         """Whether a pool that nobody uses by the documents has volumes all the same. Then it stays on the disk."""
@@ -86,7 +89,10 @@ class Pools(Keeper[Pool]):
 
     def driver_of(self, record: Pool) -> Driver:
         """The driver of a pool, whatever its phase."""
-        return find(record.driver)(self._node.directory, record.name, record.whole(self._node.member))
+        config, known = record.whole(self._node.member), self._drivers.get(record.name)
+        if known is None or (known.name, known.config) != (record.driver, config):
+            known = self._drivers[record.name] = find(record.driver)(self._node.directory, record.name, config)
+        return known
 
     def in_use(self, view: View | None = None) -> Iterable[tuple[str, str]]:
         """(driver, version) of every pool, for the environment of GET /1.0."""
@@ -95,9 +101,11 @@ class Pools(Keeper[Pool]):
 
     def link(self, name: str, path: Path) -> None:
         """D/containers/NAME leads to the volume, as in LXD's layout (spec/storage.md 4)."""
-        folder = self._node.directory / CONTAINERS
-        folder.mkdir(mode=0o711, exist_ok=True)
-        link = folder / name
+        link = self._node.directory.joinpath(CONTAINERS, name)
+        with suppress(FileExistsError, FileNotFoundError):
+            link.symlink_to(path)
+            return
+        link.parent.mkdir(mode=0o711, exist_ok=True)
         if link.exists() and not link.is_symlink():
             raise DriverError(f"{link} is no link: move it away")
         link.unlink(missing_ok=True)

@@ -5,7 +5,7 @@ Owns what volumes gain by being subvolumes; leaves the rest to the driver of pla
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing, nullcontext
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import ClassVar
 
@@ -34,7 +34,7 @@ class Btrfs(Dir, Sender):
     version: ClassVar[str] = os.uname().release
     capabilities = Capabilities(quotas=True, optimized_images=True, subvolumes=True)
 
-    @property
+    @cached_property
     def _file(self) -> Path:
         return self._state / disks.FILES / f"{self.pool}.img"
 
@@ -188,7 +188,7 @@ class Btrfs(Dir, Sender):
 
     def _gains_by_streams(self, origin: Driver) -> bool:
         """Within one file system, a copy shares its data with the original."""
-        return not self._is_beside(origin)
+        return origin.mount_point != self.mount_point and not self._is_beside(origin)
 
     async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
         async with places.made(self) as place, aclosing(place.send(volumes)) as blocks:

@@ -147,11 +147,10 @@ class Dir(Driver):
         """Makes the directories above that of a volume; returns where the volume is to be. DriverError when something
         is there."""
         path = self.path(volume)
-        directory, mode = DIRECTORIES[volume.kind]
-        for above in reversed(path.relative_to(self.mount_point / directory).parents):
-            if not (made := self.mount_point / directory / above).exists():
-                made.mkdir()
-                made.chmod(mode)
+        for above in reversed(path.parents[: volume.name.count("/") + 1]):
+            if not above.exists():
+                above.mkdir()
+                above.chmod(DIRECTORIES[volume.kind][1])
         if path.exists():
             raise DriverError(f"{path} exists already; it is not taken over as {volume}")
         return path
