@@ -21,6 +21,9 @@ CUSTOM = (SHIFTED, "snapshots.expiry")
 _LONGEST_MAP = 100_000
 """Bytes, more than the longest map of the kernel has. Another server chooses the text, and nobody can change it: with
 one that fills a change of the documents a volume could not be deleted."""
+_OPTIONS = "block.mount_options"
+_HARMLESS = re.compile(r"(no)?(atime|diratime|relatime|strictatime|lazytime|discard)|nodev|noexec|nosuid|(dir)?sync")
+"""The mount options that another server may choose. Others name directories and devices of the host, or halt it."""
 
 
 def id_map(value: str) -> None:
@@ -175,6 +178,13 @@ def check_volume(driver: str, config: Mapping[str, str]) -> None:
 def known_volume_keys(driver: str, config: Mapping[str, str]) -> dict[str, str]:
     """What a pool of this driver takes of the configuration of another server's volume."""
     return {name: value for name, value in VOLUME.known(config).items() if _fits(driver, name, _VOLUME_DRIVERS)}
+
+
+def harmless(config: Mapping[str, str]) -> dict[str, str]:
+    """The keys of another server's volume, without the mount options that are not for it to choose."""
+    options = ",".join(filter(_HARMLESS.fullmatch, config.get(_OPTIONS, "").split(",")))
+    others = {name: value for name, value in config.items() if name != _OPTIONS}
+    return others | {_OPTIONS: options} if options else others
 
 
 def fitting_volume_keys(driver: str, config: Mapping[str, str]) -> dict[str, str]:

@@ -126,14 +126,14 @@ def _known(target: Target, driver: str) -> Target:
     source has."""
     volume = target.volume
     known = _checked(driver, volume.config, f"Volume {volume.name}")
-    if left_out := sorted(volume.config.keys() - known.keys()):
-        logger.warning("keys that volumes do not have here are left out", volume=volume.name, keys=left_out)
+    if left_out := sorted(key for key, value in volume.config.items() if known.get(key) != value):
+        logger.warning("keys of a volume are left out, or parts of them", volume=volume.name, keys=left_out)
     return replace(target, volume=msgspec.structs.replace(volume, config=known))
 
 
 def _checked(driver: str, config: Mapping[str, str], owner: str) -> dict[str, str]:
-    """The keys that a driver knows. NodeError for a value that one cannot have."""
-    known = keys.known_volume_keys(driver, config)
+    """The keys that a driver knows, as far as they are harmless. NodeError for a value that one cannot have."""
+    known = keys.harmless(keys.known_volume_keys(driver, config))
     try:
         keys.check_volume(driver, known)
     except InvalidKey as error:
@@ -153,11 +153,9 @@ def _records(messages: Sequence[Snapshot], driver: str) -> list[VolumeSnapshot]:
     records, now, made = [], time.time(), 0.0
     for one in messages:
         snapshot_rules.check_name(one.name)
-        _checked(driver, one.config, f"Snapshot {one.name}")
+        config = _checked(driver, one.config, f"Snapshot {one.name}")
         made, ends = max(min(one.created_at or now, now), made + _APART), max(one.expires_at, 0)
         records.append(
-            VolumeSnapshot(
-                name=one.name, description=one.description, config=one.config, created_at=made, expires_at=ends
-            )
+            VolumeSnapshot(name=one.name, description=one.description, config=config, created_at=made, expires_at=ends)
         )
     return records
