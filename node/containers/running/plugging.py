@@ -181,7 +181,7 @@ class Plugging:
 
     async def _take_out(self, found: Expanded, live: Live, name: str) -> None:
         """Removes what there is of a device."""
-        for part in reversed(live.plugged[name].parts):
+        for part in _rules_first(live.plugged[name].parts):
             await self._remove(live, name, part)
         await trio.to_thread.run_sync(leftovers.remove, self._paths(found).devices, name)
         del live.plugged[name]
@@ -201,7 +201,7 @@ class Plugging:
         """Adds what has come to match on the host, and takes out what has gone from there."""
         plugged = live.plugged[plug.name]
         parts = await trio.to_thread.run_sync(_start, plug)
-        for part in [part for part in plugged.parts if part not in parts]:
+        for part in _rules_first([part for part in plugged.parts if part not in parts]):
             await self._remove(live, plug.name, part)
             plugged.parts.remove(part)
         try:
@@ -244,7 +244,10 @@ class Plugging:
 
     async def _remove(self, live: Live, name: str, part: Part) -> None:
         pid = live.running.init.pid
-        if isinstance(part, Mount):
+        if isinstance(part, Mount) and part.owns_target and name != DEVLXD:  # A node, which its rule has closed.
+            with _survived(live.running.name, "a device node"):
+                await mounts.detach(pid, part)
+        elif isinstance(part, Mount):
             await mounts.detach(pid, part)
         elif isinstance(part, Nic):
             await trio.to_thread.run_sync(links.detach, part, f"/proc/{pid}/ns/net")
@@ -317,12 +320,12 @@ class Plugging:
 
 
 @contextmanager
-def _survived(container: str) -> Iterator[None]:
-    """Root inside can keep an interface from being taken back. The other devices go all the same."""
+def _survived(container: str, what: str = "an interface") -> Iterator[None]:
+    """Root inside can keep an interface or a node from being taken back. The other devices go all the same."""
     try:
         yield
     except (DriverError, OSError) as error:
-        logger.warning("an interface has not been taken back", container=container, error=str(error))
+        logger.warning(f"{what} has not been taken back", container=container, error=str(error))
 
 
 @contextmanager
@@ -339,6 +342,11 @@ def _blamed(name: str) -> Iterator[None]:
 def _start(plug: Plug) -> list[Part]:
     with _blamed(plug.name):
         return DEVICE_TYPES[plug.entry["type"]].start(plug)
+
+
+def _rules_first(parts: list[Part]) -> list[Part]:
+    """The order in which parts go: root inside can hold up the others, and the next device gets the same numbers."""
+    return sorted(parts, key=lambda part: isinstance(part, Access))[::-1]
 
 
 def _is_shared(live: Live, name: str, part: Access) -> bool:
