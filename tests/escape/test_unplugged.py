@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.escape.conftest import Guest
+from tests.escape.conftest import Guest, Outside
 from tests.harness.daemons import within
 
 pytestmark = pytest.mark.slow
@@ -30,3 +30,35 @@ def test_a_device_that_has_left_is_closed_though_its_node_cannot_be_unmounted(gu
     assert guest.run("mv /dev/bus /dev/kept && touch /dev/bus && : </dev/kept/stick") == (0, "")
     node.unlink()
     within(10, "the device is closed", lambda: guest.run(": </dev/kept/stick")[0] != 0)
+
+
+@pytest.fixture
+def profile(guest: Guest, outside: Outside) -> Iterator[str]:
+    """One that gives the guest a disk. Its change is saved, also when a container does not take it."""
+    disk = {"type": "disk", "source": str(outside.path), "path": "/srv/shared/files"}
+    guest.server.post("/1.0/profiles", {"name": "shared", "devices": {"files": disk}})
+    guest.server.lxc("profile", "add", guest.name, "shared")
+    yield "shared"
+    guest.server.lxc("delete", "--force", guest.name)
+    guest.server.lxc("profile", "delete", "shared")
+
+
+def test_a_disk_that_cannot_be_unmounted_keeps_no_other_device(guest: Guest, profile: str, node: Path) -> None:
+    guest.plug(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"})
+    guest.power("start")
+    assert guest.run("mv /srv/shared /srv/kept && touch /srv/shared && : </dev/stick") == (0, "")
+    assert guest.server.lxc("profile", "device", "remove", profile, "files", check=False).returncode
+    node.unlink()
+    within(10, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)
+
+
+def test_a_limit_that_cannot_be_set_keeps_no_device(guest: Guest, profile: str, node: Path) -> None:
+    """With cgroup v1 the kernel refuses a limit below what is in use."""
+    guest.plug(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"})
+    guest.power("start")
+    fill = "mkdir /full && mount -t tmpfs none /full && dd if=/dev/zero of=/full/file bs=1M count=64 2>/dev/null"
+    assert guest.run(f"{fill} && : </dev/stick") == (0, "")
+    if not guest.server.lxc("profile", "set", profile, "limits.memory", "32MB", check=False).returncode:
+        pytest.skip("this kernel takes a limit below what is in use")
+    node.unlink()
+    within(10, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)

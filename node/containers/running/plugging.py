@@ -105,6 +105,20 @@ class Plugging:
         finally:
             save_plugged(self._paths(found).plugged, live.plugged)
 
+    async def close_left(self, found: Expanded, live: Live) -> None:
+        """Takes out what has left the host, whatever the documents want. Root inside can have a limit or another device
+        fail each time, and the next one that comes gets the same numbers. What fails here `bring` tries and tells."""
+        entries = {name: one.entry for name, one in live.plugged.items() if name not in RESERVED and one.entry}
+        for name, entry in entries.items():
+            kind = DEVICE_TYPES[entry["type"]]
+            with suppress(DriverError):
+                if not kind.is_there(entry, self._directory / POOLS):
+                    await self._unplug(found, live, name)
+                elif kind.many:
+                    for plug in self._plugs(replace(found, devices={name: entry}), has_map(live.running.init.pid)):
+                        await self._thin_out(live, plug)
+        save_plugged(self._paths(found).plugged, live.plugged)
+
     async def end(self, live: Live) -> None:
         """Takes back what was in a container that has ended. An interface with a name of its own goes at once: the
         kernel keeps it as long as a connection lingers, and the next start needs the name."""
@@ -197,13 +211,18 @@ class Plugging:
         live.plugged[plug.name] = Plugged(dict(plug.entry), plugged.parts)
         live.guest.tell_device("updated", plug.name, plug.entry)
 
-    async def _follow(self, found: Expanded, live: Live, plug: Plug) -> None:
-        """Adds what has come to match on the host, and takes out what has gone from there."""
+    async def _thin_out(self, live: Live, plug: Plug) -> list[Part]:
+        """Takes out the parts of a device that have gone from the host; returns those that it has there now."""
         plugged = live.plugged[plug.name]
         parts = await trio.to_thread.run_sync(_start, plug)
         for part in _rules_first([part for part in plugged.parts if part not in parts]):
             await self._remove(live, plug.name, part)
             plugged.parts.remove(part)
+        return parts
+
+    async def _follow(self, found: Expanded, live: Live, plug: Plug) -> None:
+        """Adds what has come to match on the host, and takes out what has gone from there."""
+        plugged, parts = live.plugged[plug.name], await self._thin_out(live, plug)
         try:
             for part in [part for part in parts if part not in plugged.parts]:
                 self._note(found, live, plug.name, Plugged({}, [*plugged.parts, part]))

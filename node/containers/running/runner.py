@@ -229,6 +229,7 @@ class Runner(LiveContainers):
         await self._node.bookmark.move()  # After the look at the documents: they go on while it is written.
         if live is None or found is None or not live.running.alive:
             return
+        await self._plugging.close_left(found, live)
         if found.config.get("linux.kernel_modules") != live.applied.get("linux.kernel_modules"):
             await modules.load(found.config.get("linux.kernel_modules", ""))
         await self._restrict(found, live)
