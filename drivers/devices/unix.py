@@ -39,6 +39,17 @@ def is_there(device: Device, pools: Path) -> bool:
     return all(source.exists() for source in _watched(device, pools))
 
 
+def has_left(device: Device, pools: Path, parts: list[Part]) -> bool:
+    """Whether a watched node of which `parts` were made has gone from the host, or is back with other numbers."""
+    for source in _watched(device, pools) if device["type"] in _KINDS else ():
+        try:
+            numbers = source.stat().st_rdev
+        except OSError:
+            return True
+        return Access(f"{_KINDS[device['type']][1]} {os.major(numbers)}:{os.minor(numbers)} rwm") not in parts
+    return False
+
+
 def _watched(device: Device, pools: Path) -> list[Path]:
     """An optional node that gets its numbers from the host. `start` refuses one in a pool, which a profile can bring,
     and says what is wrong with a way that cannot be gone."""

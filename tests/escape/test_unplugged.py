@@ -62,3 +62,14 @@ def test_a_limit_that_cannot_be_set_keeps_no_device(guest: Guest, profile: str, 
         pytest.skip("this kernel takes a limit below what is in use")
     node.unlink()
     within(10, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)
+
+
+def test_a_device_that_is_back_with_other_numbers_leaves_its_old_ones(guest: Guest, node: Path) -> None:
+    """Gone and back between two looks, which root in any container can make far apart."""
+    guest.plug(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"})
+    guest.power("start")
+    assert guest.run("touch /kept && mount --bind /dev/stick /kept && : </kept") == (0, "")
+    os.mknod(node.with_name("new"), stat.S_IFCHR | 0o600, Path("/dev/zero").stat().st_rdev)
+    node.with_name("new").rename(node)
+    within(10, "the old numbers are closed", lambda: guest.run(": </kept")[0] != 0)
+    within(10, "the new ones are there", lambda: guest.run("head -c 1 /dev/stick") == (0, "\0"))

@@ -13,7 +13,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.config import is_false, is_true
-from lxdnode.drivers.devices import forwarding, leftovers, links
+from lxdnode.drivers.devices import forwarding, leftovers, links, unix
 from lxdnode.drivers.devices.device import Part, Plug
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.forwarder import Forward
@@ -110,11 +110,10 @@ class Plugging:
         fail each time, and the next one that comes gets the same numbers. What fails here `bring` tries and tells."""
         entries = {name: one.entry for name, one in live.plugged.items() if name not in RESERVED and one.entry}
         for name, entry in entries.items():
-            kind = DEVICE_TYPES[entry["type"]]
             with suppress(DriverError):
-                if not kind.is_there(entry, self._directory / POOLS):
+                if unix.has_left(entry, self._directory / POOLS, live.plugged[name].parts):
                     await self._unplug(found, live, name)
-                elif kind.many:
+                elif DEVICE_TYPES[entry["type"]].many:
                     for plug in self._plugs(replace(found, devices={name: entry}), has_map(live.running.init.pid)):
                         await self._thin_out(live, plug)
         save_plugged(self._paths(found).plugged, live.plugged)
