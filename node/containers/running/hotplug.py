@@ -18,6 +18,7 @@ from lxdnode.drivers.runtime.spawning import Spawner
 from lxdnode.node.containers.records import Devices
 from lxdnode.node.containers.running.live import Live, Paths, Plugged, save_plugged
 from lxdnode.node.errors import NodeError
+from lxdnode.node.wire.waiting import unless
 
 logger = structlog.get_logger(__name__)
 _LOOK = 2.0
@@ -37,6 +38,8 @@ class Hotplug:
         self._live = live
         self._apply = apply
         self._changed = trio.Event()
+        self._due: dict[str, bool] = {}
+        """The containers that have a task, and whether it has to look once more."""
 
     def look_again(self) -> None:
         """Other devices are wanted now."""
@@ -44,17 +47,25 @@ class Hotplug:
 
     async def run(self) -> None:
         """Until cancelled. Each round watches anew, since what has just appeared may be a directory on the way; the
-        watch stands before the look, so that nothing is missed in between."""
-        while True:
-            self._changed = trio.Event()
-            with Watch() as watch:
-                wanted = {id: _watched(live.wanted, self._pools) for id, live in self._live.items()}
-                watch.add(path for paths in wanted.values() for path in paths)
-                for id in [id for id, paths in wanted.items() if paths]:
-                    await self._bring(id)
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(_first, watch.wait, nursery.cancel_scope)
-                    nursery.start_soon(_first, self._changed.wait, nursery.cancel_scope)
+        watch stands before the look, so that nothing is missed in between. No round waits for a container: root in
+        one would keep the others' rights to devices that have left."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                self._changed = trio.Event()
+                with Watch() as watch:
+                    wanted = {id: _watched(live.wanted, self._pools) for id, live in self._live.items()}
+                    watch.add(path for paths in wanted.values() for path in paths)
+                    for id in [id for id, paths in wanted.items() if paths]:
+                        if id not in self._due:
+                            nursery.start_soon(self._follow, id)
+                        self._due[id] = True
+                    await unless(watch.wait, self._changed.wait)
+
+    async def _follow(self, id: str) -> None:
+        while self._due[id]:
+            self._due[id] = False
+            await self._bring(id)
+        del self._due[id]
 
     async def _bring(self, id: str) -> None:
         try:
@@ -63,11 +74,6 @@ class Hotplug:
             logger.warning("device not plugged", container=id, error=str(error))
         except Exception as error:  # A fault of ours: it must not end the watch for the others.
             logger.error("device not plugged", container=id, exc_info=error)
-
-
-async def _first(wait: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
-    await wait()
-    scope.cancel()
 
 
 def _watched(devices: Devices, pools: Path) -> list[Path]:
