@@ -6,11 +6,16 @@ they are mounted. Leaves to drivers where the devices are from, and the words of
 from abc import abstractmethod
 from pathlib import Path
 
-from lxdnode.drivers.config import parse_size
+from lxdnode.drivers.config import parse_size, show_size
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import filesystems
 from lxdnode.drivers.storage.base import Driver, Volume
 from lxdnode.drivers.storage.keys import POOL
 from lxdnode.drivers.storage.mounting import Mounting
+
+_ALWAYS, _OVERDRAWN = 2**40, 10
+"""Bytes that a volume may have in any pool, and how many times the size of its pool a larger one may have. A backup
+or another server chooses the size, and Ceph visits each object that a volume could have in order to remove it."""
 
 
 class Formatted(Mounting):
@@ -65,10 +70,17 @@ class Formatted(Mounting):
     async def _make(self, volume: Volume) -> None:
         kind = self._kind_for(volume)
         size = parse_size(volume.config.get("size", "")) or parse_size(self._setting("volume.size"))
+        await self._check_size(volume, size)
         await self._allot(volume, size, kind)
         await filesystems.make(await self._open(volume), kind, is_zeroed=self._is_zeroed)
         if volume.config.get("block.mount_options"):
             await self.configure_volume(volume)
+
+    async def _check_size(self, volume: Volume, size: int) -> None:
+        if size > _ALWAYS and size > (most := max(_ALWAYS, _OVERDRAWN * (await self.resources()).total)):
+            raise DriverError(
+                f'The {volume} is far larger than storage pool "{self.pool}": give it {show_size(most)} at most'
+            )
 
     async def _mount(self, volume: Volume, path: Path, options: str) -> None:
         own = await self._options(volume) or self._setting("volume.block.mount_options")
@@ -89,6 +101,7 @@ class Formatted(Mounting):
         old, size = await self._size(volume), await self._rounded(size)
         if size >= old:
             if size > old:
+                await self._check_size(volume, size)
                 await self._resize(volume, size)
             await filesystems.grow(await self._open(volume), self.path(volume))  # A daemon may have died in between.
             return

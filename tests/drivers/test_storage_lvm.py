@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.lvm.driver import Lvm
 from lxdnode.drivers.storage.lvm.place import Place
 from tests.drivers.test_storage_conformance import C1, C2
@@ -77,5 +79,19 @@ async def test_a_thin_pool_is_of_use_after_a_power_cut_within_a_clone(message: i
         await pool.mount()
         await pool.delete_volume(C2)
         assert (await pool.copy_volume(C1, C2) / "note").read_text() == "kept"
+    finally:
+        await pool.delete()
+
+
+@pytest.mark.lab
+async def test_a_volume_far_larger_than_its_pool_is_refused(tmp_path: Path) -> None:
+    require_thin_pools()
+    pool = Lvm(tmp_path, "small", await Lvm(tmp_path, "small", {"size": "256MiB", "volume.size": "32MiB"}).create())
+    try:
+        with pytest.raises(DriverError, match="far larger than storage pool"):
+            await pool.create_volume(Volume(Kind.CONTAINER, "c1", {"size": "2TB"}))
+        await pool.create_volume(C1)
+        with pytest.raises(DriverError, match="far larger than storage pool"):
+            await pool.set_quota(C1, 2 * 2**40)
     finally:
         await pool.delete()
