@@ -38,7 +38,7 @@ from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.updates import Updates
 from lxdnode.node.members import rules
-from lxdnode.node.members.peers import RAFT_PROTOCOL, Peers
+from lxdnode.node.members.peers import Peers, dial_raft
 from lxdnode.node.networks.networks import Networks
 from lxdnode.node.node import Node
 from lxdnode.node.operations.events import Events
@@ -194,10 +194,7 @@ class _Daemon:
         """A Raft stream to a member. A log that takes long to open dials before its documents can be read."""
         if self._peers is None:
             raise OSError("this member is starting")
-        try:
-            return await self._peers.connect(number, RAFT_PROTOCOL)
-        except Unavailable as error:
-            raise OSError(str(error)) from error
+        return await dial_raft(self._directory, partial(self._peers.reach, number))
 
     def _authority(self) -> str | None:
         """The CA of PKI mode, when there is one (spec/security.md 5)."""

@@ -5,6 +5,7 @@ is kept, so that a join that fails leaves the server as it was."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -17,7 +18,7 @@ from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.sessions import Session, Sessions
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.members.joiner import Definition, Joiner
-from lxdnode.node.members.peers import RAFT_PROTOCOL, dial, dial_member
+from lxdnode.node.members.peers import Keyed, dial, dial_raft
 from lxdnode.node.members.rules import find_member, set_phase
 from lxdnode.node.node import Node
 from lxdnode.node.server.endpoints import Endpoints
@@ -96,10 +97,10 @@ class Join:
         known = self._accepted.members if self._accepted else []
         return next((one.number for one in known if one.fingerprint == fingerprint), 0)
 
-    async def serve_raft(self, stream: trio.abc.Stream, number: int) -> None:
+    async def serve_raft(self, stream: trio.abc.Stream, number: int, key: str) -> None:
         """Takes a stream of a member of the cluster, once the log that it feeds exists."""
         if self._session is not None:
-            await self._session.log.serve(stream, number)
+            await self._session.log.serve(Keyed(stream, lambda: key not in self._reach(number)[1]), number)
 
     async def _ask(self) -> Accepted:
         """Asks the cluster to let this server in: it has a number there afterwards."""
@@ -131,18 +132,17 @@ class Join:
             await trio.aclose_forcefully(stream)
 
     async def _dial(self, number: int) -> trio.abc.Stream:
-        """A stream to a member, by what its documents say, or before they came as far as this join by what the cluster
-        said."""
+        return await dial_raft(self._node.directory, partial(self._reach, number))
+
+    def _reach(self, number: int) -> tuple[str, set[str]]:
+        """Address and keys of a member, by what its documents say, or before they came as far as this join by what the
+        cluster said."""
         assert self._accepted is not None
         accepted = self._accepted
         view = View(self._session.log.state if self._session else State())
         if find_member(view, accepted.number) is None:
             view = View(State())
-        address, keys = reach(view, accepted.members, accepted.certificate, number)
-        try:
-            return await dial_member(self._node.directory, address, keys, RAFT_PROTOCOL)
-        except Unavailable as error:
-            raise OSError(str(error)) from error
+        return reach(view, accepted.members, accepted.certificate, number)
 
     async def _catch_up(self, joining: Log) -> None:
         with trio.move_on_after(CATCH_UP) as scope:

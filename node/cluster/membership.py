@@ -20,6 +20,7 @@ from lxdnode.node.errors import Invalid, NodeError, TooLarge, Unavailable
 from lxdnode.node.members import rules
 from lxdnode.node.members.callers import Peer
 from lxdnode.node.members.joiner import Joiner
+from lxdnode.node.members.peers import Keyed
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.node import Node
 from lxdnode.node.operations.operations import Operation
@@ -358,14 +359,18 @@ class Membership:
         join = self._join
         number = join.number_of(peer.fingerprint) if join is not None else 0
         if join is not None and number:
-            await join.serve_raft(stream, number)
+            await join.serve_raft(stream, number, peer.fingerprint)
             return
         trust = self._node.trust
+
+        async def serve(member: int) -> None:
+            await self._node.log.serve(Keyed(stream, partial(trust.has_given_up, member, peer.fingerprint)), member)
+
         if peer.fingerprint and (number := trust.member_of(peer.fingerprint)):
-            await self._node.log.serve(stream, number)
+            await serve(number)
         elif peer.fingerprint and (number := trust.newcomer_of(peer.fingerprint)):
             disowned = partial(trust.until_disowned, peer.fingerprint, number)
-            await unless(partial(self._node.log.serve, stream, number), disowned)  # It may be a former one, too.
+            await unless(partial(serve, number), disowned)  # It may be a former one, too.
         elif peer.fingerprint and (number := trust.former_member_of(peer.fingerprint)):
             await self._node.log.dismiss(stream, number)
         else:

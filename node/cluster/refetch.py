@@ -3,6 +3,7 @@
 Owns the steps of this side and the note that tells whom to ask; why they are safe stands in raft/DESIGN.md ("A member
 that lost its log"). A server that stands alone refuses to start: nobody else has what it lost."""
 
+from functools import partial
 from math import inf
 from pathlib import Path
 
@@ -14,8 +15,8 @@ from msgspec.structs import replace
 from lxdnode.node.cluster.accept import Neighbour, neighbours, reach
 from lxdnode.node.cluster.sessions import Session, Sessions
 from lxdnode.node.durable import Notes
-from lxdnode.node.errors import NodeError, Unavailable
-from lxdnode.node.members.peers import RAFT_PROTOCOL, dial_member
+from lxdnode.node.errors import NodeError
+from lxdnode.node.members.peers import dial_member, dial_raft
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.members.rules import is_clustered, members
 from lxdnode.node.store.documents import View
@@ -175,11 +176,10 @@ class Refetch:
         return replace(start, members=start.members or [replace(one, proves=False) for one in self._place.members])
 
     async def _dial(self, number: int) -> trio.abc.Stream:
-        """A stream to a member, by what its document says, or before that is the newest by what was told."""
+        return await dial_raft(self._directory, partial(self._reach, number))
+
+    def _reach(self, number: int) -> tuple[str, set[str]]:
+        """Address and keys of a member, by what its document says, or before that is the newest by what was told."""
         state = self._session.log.state if self._session else State()
         view = View(state if state.index >= self._start.index else State())
-        address, keys = reach(view, self._start.members, self._shown, number)
-        try:
-            return await dial_member(self._directory, address, keys, RAFT_PROTOCOL)
-        except Unavailable as error:
-            raise OSError(str(error)) from error
+        return reach(view, self._start.members, self._shown, number)

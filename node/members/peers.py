@@ -39,16 +39,22 @@ class Peers:
         self._directory = directory
         self._store = store
 
-    async def connect(self, number: int, protocol: str = HTTP_PROTOCOL) -> trio.abc.Stream:
+    async def connect(self, number: int) -> trio.abc.Stream:
         """A TLS stream to a member. Unavailable with LXD's words, and what to do, when it cannot be reached."""
         found = find_member(self._store.view(), number)
         if found is None:
             raise Unavailable(f"member {number} is not in the cluster")
         keys = pins(self._store.view(), found)
         try:
-            return await dial_member(self._directory, found.address, keys, protocol)
+            return await dial_member(self._directory, found.address, keys)
         except Unavailable as error:
             raise Unavailable(f"{error}. Start lxd-node on member {found.name}, or mend its network") from error
+
+    def reach(self, number: int) -> tuple[str, set[str]]:
+        """(address, fingerprints of its key) of a member by its document; neither without one."""
+        view = self._store.view()
+        found = find_member(view, number)
+        return (found.address, pins(view, found)) if found else ("", set())
 
     @asynccontextmanager
     async def exchange(
@@ -85,9 +91,43 @@ class Peers:
         return self._store.log.liveness().get(number, math.inf)
 
 
-async def dial_member(
-    directory: Path, address: str, keys: Collection[str], protocol: str = HTTP_PROTOCOL
-) -> trio.abc.Stream:
+class Keyed(trio.abc.Stream):
+    """A stream of Raft, which breaks when something comes after its key was given up: somebody else may have had that
+    key. A removed member keeps its own, so that it can still be told of its removal."""
+
+    def __init__(self, stream: trio.abc.Stream, is_given_up: Callable[[], bool]) -> None:
+        self._stream = stream
+        self._is_given_up = is_given_up
+        self.send_nowait = getattr(stream, "send_nowait", None)
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
+        data = await self._stream.receive_some(max_bytes)
+        if self._is_given_up():
+            raise trio.BrokenResourceError("its key is that member's no more")
+        return data
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        await self._stream.send_all(data)
+
+    async def wait_send_all_might_not_block(self) -> None:
+        await self._stream.wait_send_all_might_not_block()
+
+    async def aclose(self) -> None:
+        await self._stream.aclose()
+
+
+async def dial_raft(directory: Path, reach: Callable[[], tuple[str, Collection[str]]]) -> Keyed:
+    """A stream of Raft to the member whose address and keys `reach` tells, for as long as it tells the key that was
+    shown. OSError when it cannot be reached."""
+    try:
+        stream = await dial_member(directory, *reach(), RAFT_PROTOCOL)
+    except Unavailable as error:
+        raise OSError(str(error)) from error
+    shown = fingerprint_of(stream.certificate)
+    return Keyed(stream, lambda: shown not in reach()[1])
+
+
+async def dial_member(directory: Path, address: str, keys: Collection[str], protocol: str = HTTP_PROTOCOL) -> TLSStream:
     """A TLS stream to the member at `address`, who must show its own key, one of the fingerprints `keys`. The cluster's
     certificate proves nothing here: all members have its key, and who was removed still has it."""
     return await dial(directory, address, keys, protocol, name=OWN_NAME)
@@ -95,7 +135,7 @@ async def dial_member(
 
 async def dial(
     directory: Path, address: str, pins: Collection[str], protocol: str = HTTP_PROTOCOL, name: str = ""
-) -> trio.abc.Stream:
+) -> TLSStream:
     """A TLS stream to `address` (host:port) whose server shows a certificate with one of the fingerprints `pins`.
     `name` is the server's name that is asked for, "" for none.
 
@@ -126,7 +166,7 @@ class _Unpinned(Exception):
     """A handshake with somebody else."""
 
 
-async def _pinned(raw: trio.SocketStream, context: SSL.Context, pins: Collection[str], name: str) -> trio.abc.Stream:
+async def _pinned(raw: trio.SocketStream, context: SSL.Context, pins: Collection[str], name: str) -> TLSStream:
     """TLS over a connection, to the holder of one of some certificates only. _Unpinned when it shows another."""
     judge = _Judge(pins)
     stream = TLSStream(raw, context, dialled=True, name=name, judge=judge)

@@ -168,9 +168,13 @@ class Trust:
         server may have had that one too."""
         if caller.member is None:
             return False
-        found = self._store.view().get(MEMBERS, str(caller.member))
-        is_given_up = found is not None and caller.peer.fingerprint not in (found.fingerprint, found.next_fingerprint)
+        is_given_up = self.has_given_up(caller.member, caller.peer.fingerprint)
         return is_given_up or is_removed(self._store.log.state, caller.member)
+
+    def has_given_up(self, number: int, fingerprint: str) -> bool:
+        """Whether the document of a member names other keys than the one with which it has come."""
+        found = self._store.view().get(MEMBERS, str(number))
+        return found is not None and fingerprint not in (found.fingerprint, found.next_fingerprint)
 
     def member_of(self, fingerprint: str) -> int:
         """The number of the member that owns a key, joining ones included; 0 for any other, and for one that was
