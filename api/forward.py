@@ -181,6 +181,8 @@ async def _reject(link: Link, head: h11.Response, client: Client, http: h11.Conn
     data = bytearray()
     while not isinstance(event := await link.next(), h11.EndOfMessage):
         data += event.data
+        if len(data) > WINDOW:
+            raise Broken(f"it answers with more than {WINDOW} bytes")
     headers = [(b"content-type", b"application/json"), (b"content-length", str(len(data)).encode())]
     answer = h11.Response(status_code=head.status_code, headers=headers)
     parts = (answer, h11.Data(data=bytes(data)), h11.EndOfMessage())

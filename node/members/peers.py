@@ -13,13 +13,17 @@ from OpenSSL import SSL
 from OpenSSL.crypto import FILETYPE_ASN1, X509, dump_certificate
 
 from lxdnode.node.errors import Unavailable
-from lxdnode.node.members.rules import find_member, pins
+from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.members.rules import find_member, name_of, pins
+from lxdnode.node.store.documents import View
 from lxdnode.node.store.store import Store
 from lxdnode.node.wire.chains import refuse_dear
 from lxdnode.node.wire.fingerprint import fingerprint_of
 from lxdnode.node.wire.http import Answer, Exchange, request
 from lxdnode.node.wire.keepalive import notice_death
 from lxdnode.node.wire.tls import TLSStream
+from lxdnode.node.wire.waiting import ungrouped
+from lxdnode.raft.membership import is_removed
 
 RAFT_PROTOCOL = "lxd-node-raft/1"
 HTTP_PROTOCOL = "http/1.1"
@@ -57,27 +61,42 @@ class Peers:
         return (found.address, pins(view, found)) if found else ("", set())
 
     @asynccontextmanager
+    async def connected(self, number: int) -> AsyncIterator[trio.abc.Stream]:
+        """As `connect`, for a block. That ends with Unavailable when the member is removed: it need not hang up, and is
+        believed no more."""
+        stream = await self.connect(number)
+        try:
+            with ungrouped():
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._fail_at_removal, number)
+                    yield stream
+                    nursery.cancel_scope.cancel()
+        finally:
+            await trio.aclose_forcefully(stream)
+
+    async def _fail_at_removal(self, number: int) -> None:
+        log = self._store.log
+        async with log.watch(MEMBERS.name) as changes:
+            while not is_removed(log.state, number):
+                await anext(changes)
+        raise Unavailable(f"Member {name_of(View(log.state), number)} was removed from the cluster")
+
+    @asynccontextmanager
     async def exchange(
         self, number: int, method: str, path: str, headers: Mapping[str, str] | None = None, body: bytes = b""
     ) -> AsyncIterator[Exchange]:
         """A request to a member, whose answer is read in chunks inside the block."""
-        stream = await self.connect(number)
-        try:
+        async with self.connected(number) as stream:
             exchange = Exchange(stream)
             await exchange.send(method, path, headers or {}, body)
             yield exchange
-        finally:
-            await trio.aclose_forcefully(stream)
 
     async def request(
         self, number: int, method: str, path: str, body: object = None, headers: Mapping[str, str] | None = None
     ) -> Answer:
         """A request to a member with a JSON body, and its whole answer."""
-        stream = await self.connect(number)
-        try:
+        async with self.connected(number) as stream:
             return await request(stream, method, path, body, headers)
-        finally:
-            await trio.aclose_forcefully(stream)
 
     async def wait_away(self, number: int) -> None:
         """Returns once a member has not been heard for some seconds: it is stopped, or its network is, and TCP does not

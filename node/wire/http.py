@@ -3,7 +3,6 @@
 Owns one request on one stream, with the body as bytes or as chunks; refuses redirects, proxies and pools (websockets
 and user requests between members go through the tunnel of `api/forward.py`)."""
 
-import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -17,6 +16,8 @@ from lxdnode.node.wire import heads
 
 T = TypeVar("T")
 _READ = 256 * 1024
+LARGEST = 64 << 20
+"""Bytes of an answer of a member that is read whole: the states of many thousands of containers fit."""
 
 
 @dataclass(frozen=True)
@@ -118,7 +119,7 @@ async def request(
     body: object = None,
     headers: Mapping[str, str] | None = None,
     *,
-    limit: float = math.inf,
+    limit: int = LARGEST,
 ) -> Answer:
     """Sends one request with a JSON body (None: without) and reads the whole answer. NodeError for one of more than
     `limit` bytes."""

@@ -1,0 +1,83 @@
+"""What another member answers has a limit, and ends with its membership."""
+
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import h11
+import pytest
+import trio
+
+from lxdnode.api import forward
+from lxdnode.api.links import Broken, Link
+from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.members import rules
+from tests.harness.api import Site, cluster
+
+_HEAD = b"HTTP/1.1 400 No\r\nContent-Length: 1000000000000\r\n\r\n"
+
+
+def _answering(nursery: trio.Nursery, megabytes: int) -> trio.abc.Stream:
+    """A stream to one who sends so much of an endless answer, and hangs up."""
+    ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())
+
+    async def answer() -> None:
+        async with theirs:
+            await theirs.receive_some()
+            with suppress(trio.BrokenResourceError):
+                for part in (_HEAD, *[bytes(2**20)] * megabytes):
+                    await theirs.send_all(part)
+
+    nursery.start_soon(answer)
+    return ours
+
+
+def _lead(site: Site, stream: trio.abc.Stream, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def connect(_number: int) -> trio.abc.Stream:
+        return stream
+
+    monkeypatch.setattr(site.node.peers, "connect", connect)
+
+
+async def test_an_endless_answer_is_not_kept(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with cluster(tmp_path, 2) as (site, _other):
+        _lead(site, _answering(nursery, 80), monkeypatch)
+        with pytest.raises(NodeError, match="answers with more than"):
+            await site.node.peers.request(2, "GET", "/1.0")
+
+
+async def test_an_endless_refusal_of_a_websocket_is_not_kept(nursery: trio.Nursery) -> None:
+    async with _answering(nursery, 80) as stream:
+        link = Link(stream, "m2", reused=False)
+        await link.send(h11.Request(method="GET", target="/", headers=[("host", "l")]), h11.EndOfMessage())
+        with pytest.raises(Broken, match="answers with more than"):
+            await forward._reject(link, await link.next(), cast(Any, SimpleNamespace()), h11.Connection(h11.SERVER))
+
+
+@pytest.mark.parametrize("is_whole", [True, False], ids=["whole", "in chunks"])
+async def test_an_answer_is_not_waited_for_after_the_removal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_whole: bool
+) -> None:
+    ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())
+
+    async def ask() -> None:
+        if is_whole:
+            await site.node.peers.request(2, "GET", "/1.0")
+        async with site.node.peers.exchange(2, "GET", "/1.0") as exchange:
+            await anext(exchange.chunks())
+
+    async def go() -> None:
+        await theirs.receive_some()
+        await theirs.send_all(_HEAD)
+        await site.node.store.transact(
+            lambda draft: rules.remove(draft, rules.named(draft, "m2")), author="", request=""
+        )
+
+    async with theirs, cluster(tmp_path, 2) as (site, _other), trio.open_nursery() as nursery:
+        _lead(site, ours, monkeypatch)
+        nursery.start_soon(go)
+        with trio.fail_after(5), pytest.raises(Unavailable, match="m2 was removed"):
+            await ask()
