@@ -5,68 +5,19 @@ Owns the dialling and the socket as `node/wire/sockets.py` describes it; refuses
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
-from typing import Any
 from urllib.parse import urlsplit
 
 import trio
 from trio_websocket import ConnectionClosed, ConnectionRejected, HandshakeError, WebSocketConnection
-from wsproto import ConnectionType, WSConnection
-from wsproto.connection import ConnectionState
-from wsproto.events import BytesMessage, CloseConnection, Ping, Pong, RejectData, TextMessage
-from wsproto.utilities import LocalProtocolError
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.wire import web
 from lxdnode.node.wire.waiting import ungrouped
+from lxdnode.node.wire.websocket import upgrade
 
 _DIAL_LIMIT = 10.0
 """Seconds to connect to an address (spec/migration.md 8)."""
 _GOODBYE_LIMIT = 1.0
-_LARGEST = 16 << 20
-"""Bytes of one message: LXD's streams have up to 4 MiB."""
-_READ = 256 * 1024
-_SMALL = 256
-"""Bytes that a part of a message counts at least: each is kept until the last one has come."""
-_LONGEST_REFUSAL = 4096
-"""Bytes that are read of why a server refuses."""
-
-
-class _Connection(WebSocketConnection):
-    """trio-websocket's, for a server that may be hostile. That one goes through all frames of a read in one turn of the
-    loop, also through thousands of empty ones, and keeps any number of them, and of a refusal."""
-
-    async def begin(self, nursery: trio.Nursery) -> None:
-        """Asks for the websocket, and has it read in the nursery."""
-        nursery.start_soon(self._read)
-        await self._open_handshake.wait()
-
-    async def _read(self) -> None:
-        await self._reader_task()
-        if not self._open_handshake.is_set():
-            raise HandshakeError("the connection has ended before it was accepted")
-
-    async def _handle_message_event(self, event: BytesMessage | TextMessage) -> None:
-        if len(event.data) < _SMALL and not event.message_finished:
-            self._message_size += _SMALL - len(event.data)
-            await trio.lowlevel.checkpoint()
-        await super()._handle_message_event(event)
-
-    async def _handle_ping_event(self, event: Ping) -> None:
-        await trio.lowlevel.checkpoint()
-        with suppress(LocalProtocolError):  # We have said goodbye, and may send nothing more.
-            await super()._handle_ping_event(event)
-
-    async def _handle_pong_event(self, event: Pong) -> None:
-        await trio.lowlevel.checkpoint()  # We send no pings.
-
-    async def _handle_close_connection_event(self, event: CloseConnection) -> None:
-        await super()._handle_close_connection_event(event)
-        if self._wsproto.state is not ConnectionState.CLOSED:  # No frame has come, and all that follows would be kept.
-            self._reader_running = False
-
-    async def _handle_reject_data_event(self, event: RejectData) -> None:
-        data = event.data[: _LONGEST_REFUSAL - len(self._reject_body)]
-        await super()._handle_reject_data_event(RejectData(data, event.body_finished or data != event.data))
 
 
 class DialledSocket:
@@ -122,7 +73,7 @@ async def upgraded(stream: trio.abc.Stream, path: str) -> AsyncIterator[DialledS
     try:
         with _refusing(path.partition("?")[0]), ungrouped():
             async with trio.open_nursery() as nursery:
-                socket = DialledSocket(await _upgrade(nursery, stream, "lxd-node", path))
+                socket = DialledSocket(await upgrade(nursery, stream, "lxd-node", path))
                 yield socket
                 await socket.close()
                 nursery.cancel_scope.cancel()
@@ -180,15 +131,6 @@ async def _connect(nursery: trio.Nursery, operation: str, secret: str, pin: str)
         with trio.fail_after(_DIAL_LIMIT):
             stream = await web.connect_tls(url.hostname, url.port or 443, pin)
             resource = f"{url.path}/websocket?secret={secret}"
-            return await _upgrade(nursery, stream, url.netloc, resource)
+            return await upgrade(nursery, stream, url.netloc, resource)
     except (OSError, trio.TooSlowError, trio.BrokenResourceError) as error:
         raise NodeError(f"Unable to connect to: {url.netloc}: {web.reason(error)}") from error
-
-
-async def _upgrade(nursery: trio.Nursery, stream: Any, host: str, resource: str) -> WebSocketConnection:
-    client = WSConnection(ConnectionType.CLIENT)
-    connection = _Connection(
-        stream, client, host=host, path=resource, max_message_size=_LARGEST, receive_buffer_size=_READ
-    )
-    await connection.begin(nursery)
-    return connection

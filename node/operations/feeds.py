@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import structlog
 import trio
-from trio_websocket import ConnectionClosed, HandshakeError, WebSocketConnection, wrap_client_stream
+from trio_websocket import ConnectionClosed, HandshakeError, WebSocketConnection
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.peers import Peers
@@ -20,8 +20,8 @@ from lxdnode.node.operations.events import Events
 from lxdnode.node.operations.operations import SUCCESS, lost, parse_id
 from lxdnode.node.settings.settings import Settings
 from lxdnode.node.store.store import Store
+from lxdnode.node.wire.websocket import upgrade
 from lxdnode.raft.log import Log
-from lxdnode.raft.membership import is_removed
 
 logger = structlog.get_logger(__name__)
 
@@ -144,26 +144,14 @@ class Feeds:
 
     async def _read(self, number: int, feed: _Feed) -> None:
         """Connects, makes good what was missed, and passes on events until the connection ends."""
-        stream: Any = await self._peers.connect(number)
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._end_at_removal, number, nursery.cancel_scope)
-                with trio.fail_after(_ACCEPT_LIMIT):  # The library waits for ever for one that has hung up.
-                    socket = await wrap_client_stream(nursery, stream, "lxd-node", f"/1.0/events?type={_TYPES}")
-                await self._make_good(number, feed)
-                feed.live.set()
-                nursery.start_soon(_keep_alive, socket)
-                while True:
-                    self._pass_on(number, feed, msgspec.json.decode(await socket.get_message(), type=_Message))
-        finally:
-            await trio.aclose_forcefully(stream)
-
-    async def _end_at_removal(self, number: int, scope: trio.CancelScope) -> None:
-        """One that was removed need not hang up, and is believed no more."""
-        async with self._store.log.watch(MEMBERS.name) as changes:
-            while not is_removed(self._store.log.state, number):
-                await anext(changes)
-        scope.cancel()
+        async with self._peers.connected(number) as stream, trio.open_nursery() as nursery:
+            with trio.fail_after(_ACCEPT_LIMIT):
+                socket = await upgrade(nursery, stream, "lxd-node", f"/1.0/events?type={_TYPES}")
+            nursery.start_soon(_keep_alive, socket)
+            await self._make_good(number, feed)
+            feed.live.set()
+            while True:
+                self._pass_on(number, feed, msgspec.json.decode(await socket.get_message(), type=_Message))
 
     def _pass_on(self, number: int, feed: _Feed, message: _Message) -> None:
         if message.type == "operation":

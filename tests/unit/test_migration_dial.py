@@ -5,11 +5,13 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
+from trio_websocket import wrap_server_stream
 from wsproto import ConnectionType, WSConnection
 from wsproto.events import AcceptConnection
 
 from lxdnode.node.errors import NodeError
 from lxdnode.node.migration.dial import DialledSocket, upgraded
+from lxdnode.node.wire.websocket import upgrade
 
 BEGIN, EMPTY, ONE_BYTE, END = b"\x02\x00", b"\x00\x00", b"\x00\x01x", b"\x80\x01x"
 """The frames of a binary message in parts."""
@@ -90,3 +92,17 @@ async def test_a_server_that_goes_without_an_answer_is_not_waited_for() -> None:
 async def test_a_ping_that_crosses_our_goodbye_is_no_error() -> None:
     async with dialled(BEGIN + END + PONG * 100 + PING) as socket:
         assert await socket.receive() == b"x"
+
+
+async def test_a_ping_of_ours_is_answered() -> None:
+    """Feeds of events live by it."""
+    ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())
+    async with ours, theirs, trio.open_nursery() as nursery:
+
+        async def accept() -> None:
+            await (await wrap_server_stream(nursery, theirs)).accept()
+
+        nursery.start_soon(accept)
+        with trio.fail_after(5):
+            await (await upgrade(nursery, ours, "host", "/socket")).ping()
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,60 @@
+"""The feed of a member that does not behave."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import pytest
+import trio
+from wsproto import ConnectionType, WSConnection
+from wsproto.events import AcceptConnection
+
+from lxdnode.node.operations import feeds
+from tests.harness.api import cluster
+from tests.harness.logs import within
+from tests.unit.test_migration_dial import BEGIN, EMPTY
+
+
+@asynccontextmanager
+async def _fed(directory: Path, patch: pytest.MonkeyPatch, data: bytes, silent: int) -> AsyncIterator[trio.Event]:
+    """The first feed is accepted and gets `data`, and so many connections after it get no word. The event is set when
+    that feed was given up."""
+    pairs = [[trio.SocketStream(end) for end in trio.socket.socketpair()] for _ in range(1 + silent)]
+    first, theirs, ended = [ours for ours, _ in pairs], pairs[0][1], trio.Event()
+
+    async def serve() -> None:
+        server = WSConnection(ConnectionType.SERVER)
+        server.receive_data(bytes(await theirs.receive_some()))
+        with suppress(trio.BrokenResourceError):
+            await theirs.send_all(server.send(AcceptConnection()) + data)
+            while (heard := await theirs.receive_some()) and heard[0] != 0x88:  # the frame that closes
+                pass
+        ended.set()
+
+    async def connect(number: int) -> trio.abc.Stream:
+        return first.pop(0) if first else await truly(number)
+
+    async with cluster(directory, 2) as (site, _other), trio.open_nursery() as nursery:
+        truly = site.node.peers.connect
+        patch.setattr(site.node.peers, "connect", connect)
+        nursery.start_soon(serve)
+        with site.parts.events.listen(frozenset({"operation"}), False):
+            yield ended
+        nursery.cancel_scope.cancel()
+    for _ours, end in pairs:
+        await end.aclose()
+
+
+async def test_one_that_freezes_right_after_accepting_is_given_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(feeds, "_PING_EVERY", 0.1)
+    monkeypatch.setattr(feeds, "_PONG_LIMIT", 0.1)
+    async with _fed(tmp_path, monkeypatch, b"", silent=1) as ended:
+        await within(5, ended.is_set)
+
+
+async def test_a_message_of_ever_more_empty_frames_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(feeds, "_PING_EVERY", 3600)
+    async with _fed(tmp_path, monkeypatch, BEGIN + EMPTY * 70_000, silent=0) as ended:
+        await within(20, ended.is_set)
