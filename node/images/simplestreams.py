@@ -233,7 +233,7 @@ class _Lists:
             raise NodeError(f"{url} lists more than can be kept in memory")
         try:
             return await trio.to_thread.run_sync(partial(msgspec.json.decode, answer.body, type=kind))
-        except (msgspec.DecodeError, RecursionError) as error:
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise NodeError(f"{url} is no list of images: {error}") from None
 
 

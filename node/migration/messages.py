@@ -197,7 +197,7 @@ def decode_subvolumes(data: bytes) -> list[Subvolume]:
     """Which streams of btrfs follow. NodeError when it does not say that."""
     try:
         return msgspec.json.decode(data, type=_Subvolumes).subvolumes
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise NodeError(f"The other server does not say which subvolumes it sends: {error}") from None
 
 

@@ -6,7 +6,9 @@ import msgspec
 import pytest
 
 from lxdnode.node.errors import NodeError
-from lxdnode.node.images.simplestreams import Listing, Products, listing
+from lxdnode.node.images.simplestreams import Listing, Products, _Lists, listing
+from lxdnode.node.wire import web
+from lxdnode.node.wire.http import Answer
 
 A, B, C = ("a" * 64, "b" * 64, "c" * 64)
 SERVER = "https://images.example"
@@ -110,3 +112,12 @@ def test_a_long_text_of_a_product_takes_no_time_for_each_version(key: str) -> No
     begun = time.thread_time()
     read(*products)
     assert time.thread_time() - begun < 1
+
+
+async def test_a_list_that_is_no_text_is_refused_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def ask(*_arguments: object, limit: int) -> Answer:
+        return Answer(200, {}, b'{"products": {"\xff": {}}}')
+
+    monkeypatch.setattr(web, "ask", ask)
+    with pytest.raises(NodeError, match="is no list of images"):
+        await _Lists(SERVER, web.Way()).get("images.json", Products)

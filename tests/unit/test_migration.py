@@ -10,7 +10,7 @@ from lxdnode.api.rendering import show_snapshot
 from lxdnode.node.containers.migrations.sink import _record
 from lxdnode.node.containers.records import CONTAINERS, Container
 from lxdnode.node.errors import NodeError
-from lxdnode.node.migration.messages import Header, Snapshot
+from lxdnode.node.migration.messages import Header, Snapshot, decode_subvolumes
 from lxdnode.node.migration.session import Item, send
 from lxdnode.node.store.documents import Draft
 from lxdnode.raft.state import State
@@ -45,3 +45,8 @@ def test_whatever_date_a_snapshot_comes_with_it_can_be_shown(sent: int) -> None:
     draft.put(CONTAINERS, "id", Container(name="c", member=1))
     record = _record(draft, Snapshot("s", created_at=sent, last_used_at=sent), stored=False)
     assert 1970 <= show_snapshot(draft, "id", record).created_at.year <= 9999
+
+
+def test_subvolumes_whose_names_are_no_text_are_refused_in_words() -> None:
+    with pytest.raises(NodeError, match="does not say which subvolumes"):
+        decode_subvolumes(b'{"subvolumes": [{"path": "\xff"}]}')
