@@ -263,7 +263,9 @@ class Membership:
         """Takes first the vote, then everything else that a member has."""
         node = self._node
         await node.store.transact(
-            lambda draft: rules.set_phase(draft, leaving.number, "leaving"), author=author, request="remove member"
+            lambda draft: rules.begin_removal(draft, leaving.number, node.member),
+            author=author,
+            request="remove member",
         )
         await self._until(lambda: not self._votes(leaving.number), f"{leaving.name} did not give up its vote")
 
@@ -290,7 +292,7 @@ class Membership:
         """After a removal that failed: who is leaving would never vote again."""
         try:
             await self._node.store.transact(
-                lambda draft: rules.keep(draft, number), author=author, request="keep member"
+                lambda draft: rules.keep(draft, number, self._node.member), author=author, request="keep member"
             )
         except NodeError as error:
             logger.warning("a removal that failed is not taken back yet", member=number, error=str(error))

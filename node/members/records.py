@@ -16,7 +16,8 @@ class Member(Record, frozen=True):
     `address` is host:port or "" when the member serves no network. `certificate` is the PEM of its own key, which it
     shows as a client; `next_fingerprint` is that of one that it is about to take, "" for none. `incarnation` is raised
     at each start of its daemon. `level` is what its program can apply, as the start of incarnation `level_of` reported
-    it: see `knows`. `proves_of` is the incarnation whose program shows its own key to members that dial it."""
+    it: see `knows`. `proves_of` is the incarnation whose program shows its own key to members that dial it.
+    `remover` is the member that has it leave, 0 for none or an older version."""
 
     number: int
     phase: Phase = "member"
@@ -31,6 +32,7 @@ class Member(Record, frozen=True):
     level_of: int = 0
     version: str = ""
     proves_of: int = -1
+    remover: int = 0
 
     @property
     def proves_itself(self) -> bool:

@@ -231,12 +231,19 @@ def set_phase(draft: Draft, number: int, phase: Phase) -> Member:
     return changed
 
 
-def keep(draft: Draft, number: int) -> None:
-    """Makes one that was leaving a member as before; one that has left stays away. Any other is written as it is: the
-    change that has it leave may still be on its way, and must not come after this one."""
+def begin_removal(draft: Draft, number: int, remover: int) -> None:
+    """Has a member give up its vote, since the member `remover` takes it out."""
+    draft.put(MEMBERS, str(number), msgspec.structs.replace(_known(draft, number), phase="leaving", remover=remover))
+
+
+def keep(draft: Draft, number: int, remover: int) -> None:
+    """Makes one that `remover` had leaving a member as before; one that has left stays away. Any other is written as it
+    is: the change that has it leave may still be on its way, and must not come after this one."""
     found = find_member(draft, number)
     if found is not None and found.phase != "removed":
-        set_phase(draft, number, "member" if found.phase == "leaving" else found.phase)
+        if found.phase == "leaving" and found.remover in (0, remover):
+            found = msgspec.structs.replace(found, phase="member", remover=0)
+        draft.put(MEMBERS, str(number), found)
 
 
 def rename(draft: Draft, name: str, new: str) -> None:

@@ -33,12 +33,34 @@ async def test_who_does_not_give_up_its_vote_in_time_stays_a_member(
 
     await store.transact(rule, author="test", request="name it")
     monkeypatch.setattr(membership, "LEAVE_LIMIT", 0.2)
-    node: Any = SimpleNamespace(store=store, log=log, locks=Locks(), notes=Notes(tmp_path / "notes"))
+    node: Any = SimpleNamespace(store=store, log=log, member=1, locks=Locks(), notes=Notes(tmp_path / "notes"))
     with pytest.raises(Unavailable, match="m3 did not give up its vote"):
         await membership.Membership(node, *[cast(Any, None)] * 4).remove("m3", force=True, author="test")
     found = store.view().get(MEMBERS, "3")
     assert found is not None
     assert found.phase == "member"
+
+
+async def test_a_late_take_back_leaves_the_removal_by_another_member_alone(
+    tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    cluster = Cluster(tmp_path, nursery)
+    await cluster.found(3)
+
+    def at(number: int) -> membership.Membership:
+        log, notes = cluster.logs[number], Notes(tmp_path / f"notes{number}")
+        node: Any = SimpleNamespace(store=Store(log, number), log=log, member=number, locks=Locks(), notes=notes)
+        return membership.Membership(node, *[cast(Any, None)] * 4)
+
+    def phase() -> str:
+        return dict(store.view().all(MEMBERS))["3"].phase
+
+    store, third = Store(cluster.logs[1], 1), Member(number=3, name="m3", voter=True)
+    await store.transact(lambda draft: draft.put(MEMBERS, "3", third), author="test", request="name it")
+    nursery.start_soon(at(2).remove, "m3", True, "test")
+    await within(5, lambda: phase() == "leaving")
+    await at(1)._keep(3, "test")
+    assert phase() == "leaving"
 
 
 async def test_no_vote_is_taken_while_the_disk_of_a_needed_voter_takes_nothing(
