@@ -140,10 +140,11 @@ class Endpoints:
             await self._announce(pair, author, request)
             try:
                 await self._await_others()
+                keypair.stage(node.directory, "server", pair)
             except Exception:
                 await self._announce(None, author, request)  # who has that key must not be taken for this member
                 raise
-            keypair.save(node.directory, "server", pair)
+            keypair.commit(node.directory, "server")
             node.own = pair
             self.show(node.shown if rules.is_clustered(node.store.view()) else pair)
             await node.store.transact(
@@ -172,7 +173,9 @@ class Endpoints:
         node = self._node
         shared = set(node.notes.names(_SHARED))
         if rules.is_clustered(node.store.view()):
-            pairs = (node.shown, keypair.load(node.directory, "cluster"))
+            pairs: list[KeyPair | None] = [node.shown]
+            with suppress(OSError):  # It writes, to finish a save that broke off.
+                pairs.append(keypair.load(node.directory, "cluster"))
             if any(pair and keypair.have_one_key(pair.certificate, node.own.certificate) for pair in pairs):
                 shared.add(node.own.fingerprint)
                 with suppress(OSError):  # A full disk must not end the daemon.

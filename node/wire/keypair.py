@@ -63,16 +63,25 @@ def load(directory: Path, name: str) -> KeyPair | None:
 
 def save(directory: Path, name: str, pair: KeyPair) -> None:
     """Writes a pair durably, the key readable by its owner alone. Both or neither, also in a crash: a certificate
-    beside another one's key would not load. Nothing is changed before all that takes room is written."""
-    whole = directory / f"{name}.new.new"
+    beside another one's key would not load."""
+    stage(directory, name, pair)
+    commit(directory, name)
+
+
+def stage(directory: Path, name: str, pair: KeyPair) -> None:
+    """The first half of `save`: writes all that takes room, and changes nothing that `load` looks at."""
     try:
         _prepare(directory, name, pair)
-        _write(whole, json.dumps([pair.certificate, pair.key]), 0o600)
+        _write(directory / f"{name}.new.new", json.dumps([pair.certificate, pair.key]), 0o600)
     except OSError:
         for suffix in ("key", "crt", "new"):
             (directory / f"{name}.{suffix}.new").unlink(missing_ok=True)
         raise
-    whole.rename(directory / f"{name}.new")
+
+
+def commit(directory: Path, name: str) -> None:
+    """The second half. When it fails, the next `load` may finish it."""
+    (directory / f"{name}.new.new").rename(directory / f"{name}.new")
     sync_folder(directory)
     _place(directory, name)
 

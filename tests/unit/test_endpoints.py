@@ -10,9 +10,10 @@ import pytest
 import trio
 
 from lxdnode.node.daemon import _Daemon
+from lxdnode.node.durable import Notes
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.members import rules
-from lxdnode.node.members.records import MEMBERS, Member
+from lxdnode.node.members.records import CLUSTER, CLUSTERS, MEMBERS, Cluster, Member
 from lxdnode.node.node import Locks, Node
 from lxdnode.node.operations.events import Events
 from lxdnode.node.server.endpoints import Endpoints, Listener
@@ -105,3 +106,27 @@ async def test_a_start_that_is_recorded_late_takes_no_announced_key_back(
     monkeypatch.setattr(endpoints, "show", look)
     await endpoints.replace_own(keypair.make(), "test", "test")
     await recorded.wait()
+
+
+@pytest.mark.parametrize(("obstacle", "is_begun"), [("server.new.new", False), ("server.crt", True)])
+async def test_a_key_that_was_not_saved_is_known_only_if_the_next_start_takes_it(
+    tmp_path: Path, nursery: trio.Nursery, obstacle: str, is_begun: bool
+) -> None:
+    """Whoever had a key that never came was taken for this member."""
+    (node, endpoints), pair = await _alone(tmp_path, nursery), keypair.make()
+    (tmp_path / obstacle).unlink(missing_ok=True)
+    (tmp_path / obstacle).mkdir()
+    with pytest.raises(IsADirectoryError):
+        await endpoints.replace_own(pair, "test", "test")
+    assert rules.members(node.store.view())[0].next_fingerprint == (pair.fingerprint if is_begun else "")
+
+
+async def test_a_key_of_the_cluster_that_cannot_be_put_in_place_ends_no_daemon(
+    tmp_path: Path, nursery: trio.Nursery
+) -> None:
+    node, endpoints = await _alone(tmp_path, nursery)
+    node.notes, before = Notes(tmp_path / "notes"), node.own
+    await node.store.transact(lambda draft: draft.put(CLUSTERS, CLUSTER, Cluster(enabled=True)), author="", request="")
+    (tmp_path / "cluster.new").mkdir()
+    await endpoints.keep_key_apart(node.store.log)
+    assert node.own != before
