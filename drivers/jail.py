@@ -12,7 +12,7 @@ import struct
 import sys
 import termios
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import cache
 from pathlib import Path
 
@@ -89,7 +89,10 @@ async def running(
     it needs besides those that all may make. `denied`: more calls that fail for it."""
     command.require(argv[0])
     calls = _only_ioctls([*_IOCTLS, *ioctls]) + _filter(denied)
-    with _walls(reads or {}, writes or {}, calls) as (walls, descriptors):
+    with ExitStack() as opened:
+        # In a thread: a container can keep a directory on the way to a tree locked.
+        built = _walls(reads or {}, writes or {}, calls)
+        walls, descriptors = await trio.to_thread.run_sync(lambda: opened.enter_context(built))
         fds = (*descriptors, *pass_fds)
         async with command.running(
             *walls, *argv, name=name, stdin=stdin, stdout=stdout, env=_ENVIRONMENT, allowed=allowed, pass_fds=fds

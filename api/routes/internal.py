@@ -74,7 +74,7 @@ async def shut_down(call: Call) -> Response:
 @route("GET", "/internal/cluster/status")
 async def show_status(call: Call) -> Response:
     """How the store and the members do, from this member's own state: it answers without a quorum too."""
-    return sync(status.describe(call.node, call.parts.storage, call.parts.images))
+    return sync(await status.describe(call.node, call.parts.storage, call.parts.images))
 
 
 @route("POST", "/internal/cluster/accept", guest=True, body=Joiner)

@@ -12,6 +12,8 @@ from enum import StrEnum
 from pathlib import Path, PurePath
 from typing import ClassVar, Protocol, Self
 
+import trio
+
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import stream
 from lxdnode.drivers.storage.gauges import Gauge
@@ -155,8 +157,12 @@ class Driver(ABC):
         snapshots and images while they are `mounted`."""
         return self.mount_point.joinpath(DIRECTORIES[volume.kind][0], volume.name)
 
-    def found(self) -> Iterator[Volume]:
+    async def found(self) -> list[Volume]:
         """The volumes that have a path here, but those of images."""
+        own = trio.CapacityLimiter(1)  # It may wait for long, and is asked again and again: not in the threads of all.
+        return await trio.to_thread.run_sync(lambda: list(self._listed()), limiter=own, abandon_on_cancel=True)
+
+    def _listed(self) -> Iterator[Volume]:
         for kind in (Kind.CONTAINER, Kind.CUSTOM, Kind.SNAPSHOT, Kind.CUSTOM_SNAPSHOT):
             folder = self.mount_point / DIRECTORIES[kind][0]
             for path in sorted(folder.glob("*/*" if kind is Kind.SNAPSHOT else "*")):

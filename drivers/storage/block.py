@@ -4,8 +4,8 @@ Owns that file, which no container reaches; refuses to look at what is in it. Fu
 raise DriverError."""
 
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import trio
@@ -28,9 +28,9 @@ def size_of(config: Mapping[str, str]) -> int:
     return size + -size % _BOUNDARY
 
 
-def measure(volume: Path) -> int:
+async def measure(volume: Path) -> int:
     """Bytes that the disk has."""
-    with _opened(volume, os.O_RDONLY) as file:
+    async with _opened(volume, os.O_RDONLY) as file:
         return os.fstat(file).st_size
 
 
@@ -38,7 +38,7 @@ async def grow(volume: Path, size: int) -> None:
     """Has the disk there, with `size` bytes at least. It is never cut: nobody knows what its end holds."""
     if size >= 1 << 63:
         raise DriverError(f"No disk can have {size} bytes: give a smaller size")
-    with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
+    async with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
         await trio.to_thread.run_sync(_grow, file, size)
     await tree.sync_names(volume)
 
@@ -51,14 +51,14 @@ def _grow(file: int, size: int) -> None:
 
 async def read(volume: Path) -> AsyncGenerator[bytes, None]:
     """All bytes of the disk."""
-    with _opened(volume, os.O_RDONLY) as file:
+    async with _opened(volume, os.O_RDONLY) as file:
         while piece := await trio.to_thread.run_sync(os.read, file, _PIECE):
             yield piece
 
 
 async def write(volume: Path, pieces: AsyncIterator[bytes], *, most: int) -> None:
     """Makes the disk equal to some bytes, of which there may be `most`. The caller waits for the disk."""
-    with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
+    async with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
         end = 0
         async for piece in pieces:
             if end + len(piece) > most:
@@ -76,10 +76,12 @@ def _update(file: int, place: int, piece: bytes) -> None:
             done += os.pwrite(file, piece[done:], place + done)
 
 
-@contextmanager
-def _opened(volume: Path, flags: int) -> Iterator[int]:
+@asynccontextmanager
+async def _opened(volume: Path, flags: int) -> AsyncIterator[int]:
     try:
-        file = os.open(volume / _FILE, flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        file = await trio.to_thread.run_sync(
+            lambda: os.open(volume / _FILE, flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        )
         try:
             yield file
         finally:

@@ -151,14 +151,27 @@ async def remove(path: Path) -> None:
 
     The root user of a container can make subvolumes of btrfs, which no tool removes with what is in them."""
     if is_directory(path):
-        await trio.to_thread.run_sync(refuse_mounts, path)
-        await trio.to_thread.run_sync(subvolumes.delete_below, path)
-        if not await trio.to_thread.run_sync(_empty_if_small, path, abandon_on_cancel=True):
-            words = ("find", "/tree", "-ignore_readdir_race", "-xdev", "-mindepth", "1", "-delete")
-            await jail.run(*words, writes={"/tree": path})
-        await trio.to_thread.run_sync(_remove_emptied, path)  # It waits while a container lists the directory.
+        await remove_in_threads(path)
     else:
         _remove_emptied(path)
+
+
+async def remove_in_threads(path: Path) -> None:
+    """As `remove`, where even the first look may have to wait."""
+    is_tree = await trio.to_thread.run_sync(_prepare_removal, path)
+    if is_tree and not await trio.to_thread.run_sync(_empty_if_small, path, abandon_on_cancel=True):
+        words = ("find", "/tree", "-ignore_readdir_race", "-xdev", "-mindepth", "1", "-delete")
+        await jail.run(*words, writes={"/tree": path})
+    await trio.to_thread.run_sync(_remove_emptied, path)  # It waits while a container lists the directory.
+
+
+def _prepare_removal(path: Path) -> bool:
+    """Whether there is a directory to be emptied."""
+    if not is_directory(path):
+        return False
+    refuse_mounts(path)
+    subvolumes.delete_below(path)
+    return True
 
 
 def _empty_if_small(path: Path) -> bool:

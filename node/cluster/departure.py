@@ -44,7 +44,7 @@ class Departure:
         been made anew elsewhere, so somebody has to look before they start."""
         if not await own.until(lambda: own.is_removed):
             return
-        if kept := self._held():
+        if kept := await self._held():
             logger.error(self._node.store.excluded, kept=kept)
             return
         logger.warning("this server was removed from its cluster: it is one of its own again")
@@ -61,7 +61,7 @@ class Departure:
             # Who removed this member asks it to leave, and the others' logs tell it as well.
             if not rules.is_clustered(self._node.store.view()):
                 return
-            if kept := self._held():
+            if kept := await self._held():
                 raise NodeError(f"This server keeps what only it has: {', '.join(kept)}")
             await self._empty()
 
@@ -76,7 +76,7 @@ class Departure:
                 raise Invalid(f"This server is a member of its cluster: remove it (lxd-node cluster remove {name})")
             await self._go_on()
 
-    def _held(self) -> list[str]:
+    async def _held(self) -> list[str]:
         """Containers and volumes of this member, those included that no document speaks of any more, and pools that may
         have some."""
         node, view = self._node, self._node.store.view()
@@ -84,7 +84,7 @@ class Departure:
         storage = self._nouns.storage
         if node.notes.get(_DEPARTURES, self._membership, _Emptying) is None:  # Else it has removed them itself.
             found += storage.unmounted(view)
-        return sorted({*found, *storage.custom_volumes(view, node.member), *storage.unknown_paths(view)})
+        return sorted({*found, *storage.custom_volumes(view, node.member), *await storage.unknown_paths(view)})
 
     @property
     def _membership(self) -> str:

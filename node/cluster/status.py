@@ -15,7 +15,7 @@ from lxdnode.node.wire import keypair
 from lxdnode.raft.lateness import BOUNDS
 
 
-def describe(node: Node, storage: Storage, images: Images) -> dict[str, Any]:
+async def describe(node: Node, storage: Storage, images: Images) -> dict[str, Any]:
     """From local state: it is asked when nothing else answers."""
     view, status = node.store.view(), node.log.status()
     voters = status.members.voters
@@ -42,7 +42,7 @@ def describe(node: Node, storage: Storage, images: Images) -> dict[str, Any]:
         "missing": [rules.name_of(view, number) for number in status.missing],
         "members": list(_members(node, status.applied)),
         "full_pools": storage.fullness.warnings(),
-        "unknown": storage.unknown_paths(view),
+        "unknown": await storage.unknown_paths(view),
         "unknown_images": images.unknown(view),
         "lateness": {"bounds": BOUNDS, "counts": node.log.lateness.counts},
     }

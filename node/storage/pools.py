@@ -61,7 +61,7 @@ class Pools(Keeper[Pool]):
                 await pool.mount()
             except DriverError as error:  # Rejected: to refuse. One that is half removed could never be deleted.
                 logger.warning("a storage pool goes without a look into it", pool=record.name, error=str(error))
-        if found := [str(volume) for volume in pool.found()]:
+        if found := [str(volume) for volume in await pool.found()]:
             logger.warning("a storage pool stays on the disk: it has unknown data", pool=record.name, volumes=found)
         return bool(found)
 

@@ -142,15 +142,17 @@ class Storage(Pools):
                 if volume.member == number:
                     volume_rules.forget(draft, pool_id, id)
 
-    def unknown(self, view: View) -> list[tuple[str, Volume]]:
+    async def unknown(self, view: View) -> list[tuple[str, Volume]]:
         """Volumes on this host, with their pools, that no document speaks of: absence of a document is never a reason
         to delete data."""
         found: list[tuple[str, Volume]] = []
         for pool_id, pool in _staying(view):
             if pool.part(self._node.member).state != "created":
                 continue
-            mine = self._known(view, pool_id, pool)
-            found += [(pool.name, volume) for volume in self.driver_of(pool).found() if volume not in mine]
+            there = await self.driver_of(pool).found()
+            # What was made meanwhile is known too.
+            mine = self._known(view, pool_id, pool) | self._known(self._node.store.view(), pool_id, pool)
+            found += [(pool.name, volume) for volume in there if volume not in mine]
         return found
 
     async def check_known(self, pool: str) -> None:
@@ -160,7 +162,7 @@ class Storage(Pools):
         if view.find(KIND, pool) is None or self.shared.has(pool):
             return
         for number in sorted(self._node.members.reachable() | {me}):
-            paths = self.unknown_paths(view) if number == me else await self._unknown_of(number)
+            paths = await self.unknown_paths(view) if number == me else await self._unknown_of(number)
             if found := [path for path in paths if f"/{POOLS_FOLDER}/{pool}/" in path]:
                 raise Invalid(
                     f'storage pool "{pool}" has data that no document knows on {name_of(view, number)}: '
@@ -175,7 +177,7 @@ class Storage(Pools):
 
     async def find_unknown(self, view: View) -> list[tuple[str, Volume]]:
         """As `unknown`, with those in shared pools that no member has in use."""
-        found = self.unknown(view)
+        found = await self.unknown(view)
         for pool_id, pool in _staying(view):
             known = self._known(view, pool_id, pool) | {volume for name, volume in found if name == pool.name}
             found += [(pool.name, volume) for volume in await self.shared.volumes(pool) if volume not in known]
@@ -190,9 +192,9 @@ class Storage(Pools):
                 known.update(volume_rules.with_snapshots(view, id, volume))
         return known
 
-    def unknown_paths(self, view: View) -> list[str]:
+    async def unknown_paths(self, view: View) -> list[str]:
         """Where they are."""
-        return [str(self.driver(pool).path(volume)) for pool, volume in self.unknown(view)]
+        return [str(self.driver(pool).path(volume)) for pool, volume in await self.unknown(view)]
 
     def unmounted(self, view: View) -> list[str]:
         """The pools of this member that nobody can look into now."""

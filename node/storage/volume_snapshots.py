@@ -159,7 +159,7 @@ class VolumeSnapshots:
                 f"is tried again each minute: {error}"
             ) from error
         self._node.notes.delete(SHIFTS, id, durably=True)
-        disk = block.measure(driver.path(on_host(volume))) if volume.is_block else 0
+        disk = await block.measure(driver.path(on_host(volume))) if volume.is_block else 0
 
         def write(draft: Draft) -> None:
             snapshot_rules.note_restored(draft, id, snapshot, disk)

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -14,7 +15,7 @@ from tests.harness.daemons import Daemon, within
 from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
-URL = "/1.0/containers"
+URL, VOLUMES = "/1.0/containers", "/1.0/storage-pools/apart/volumes/custom"
 
 
 @pytest.fixture(scope="module")
@@ -66,19 +67,48 @@ def test_the_rename_of_a_neighbour_holds_up_no_daemon(neighbours: Guest, fuse: N
     within(10, "the rename ends", lambda: server.request("GET", f"{URL}/renamed/snapshots/s1")[0] == 200)
 
 
-def test_the_deletion_of_a_volume_that_it_has_kept_holds_up_no_daemon(neighbours: Guest, fuse: None) -> None:
-    """The kernel removes no directory while somebody lists it."""
-    server, volumes = neighbours.server, "/1.0/storage-pools/apart/volumes/custom"
-    server.post(volumes, {"name": "lent"})
-    neighbours.plug(lent={"type": "disk", "pool": "apart", "source": "lent", "path": "/lent"})
-    assert neighbours.run("mkdir /kept && mount --bind /lent /kept") == (0, "")
-    server.lxc("config", "device", "remove", neighbours.name, "lent")
-    pid = server.get(f"{neighbours.url}/state")["pid"]
-    with ThreadPoolExecutor() as threads, deaf_files(neighbours, f"/proc/{pid}/root/kept/"):
-        deleted = threads.submit(server.delete, f"{volumes}/lent")
-        keeps_answering(neighbours)
+@contextmanager
+def deletion_held_up(guest: Guest) -> Iterator[ThreadPoolExecutor]:
+    """The kernel removes no directory while somebody lists it, and keeps the one above locked meanwhile."""
+    server = guest.server
+    server.post(VOLUMES, {"name": "lent"})
+    guest.plug(lent={"type": "disk", "pool": "apart", "source": "lent", "path": "/lent"})
+    assert guest.run("mkdir /kept && mount --bind /lent /kept") == (0, "")
+    server.lxc("config", "device", "remove", guest.name, "lent")
+    pid = server.get(f"{guest.url}/state")["pid"]
+    tasks = Path(f"/proc/{server.get('/1.0')['environment']['server_pid']}/task")
+    with ThreadPoolExecutor() as threads, deaf_files(guest, f"/proc/{pid}/root/kept/"):
+        deleted = threads.submit(server.delete, f"{VOLUMES}/lent")
+        within(10, "the removal waits", lambda: any("rmdir" in one.read_text() for one in tasks.glob("*/stack")))
+        yield threads
         assert not deleted.done()
     deleted.result()
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [
+        ("POST", VOLUMES, {"name": "new"}),
+        ("POST", f"{VOLUMES}/old", {"name": "new"}),
+        ("DELETE", f"{VOLUMES}/old"),
+        ("GET", "/internal/cluster/status"),
+    ],
+    ids=["make", "rename", "delete", "status"],
+)
+def test_the_deletion_of_a_volume_that_it_has_kept_holds_up_no_daemon(
+    neighbours: Guest, fuse: None, asked: tuple[Any, ...]
+) -> None:
+    """The daemon stood still as soon as it had to do with another volume of that pool."""
+    server = neighbours.server
+    server.post(VOLUMES, {"name": "old"})
+    try:
+        with deletion_held_up(neighbours) as threads:
+            other = threads.submit(server.ask, *asked)
+            keeps_answering(neighbours)
+        other.result()
+    finally:
+        for name in ("old", "new"):
+            server.request("DELETE", f"{VOLUMES}/{name}")
 
 
 @pytest.mark.parametrize("is_denied", [False, True])

@@ -158,7 +158,7 @@ class Btrfs(Dir, Sender):
     ) -> Path:
         if origin is None or origin.mount_point == self.mount_point or self._is_beside(origin):
             async with still() if still else nullcontext():
-                if await self._snapshot((origin or self).path(source), self._make_way(target)):
+                if await self._snapshot((origin or self).path(source), await self._make_way(target)):
                     return self.path(target)
         return await super().copy_volume(source, target, origin=origin, still=still)
 

@@ -4,9 +4,10 @@ Owns where the directory is and that nothing foreign is taken into use or remove
 directory does not have."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, TypeVar
 
 import trio
 
@@ -28,6 +29,7 @@ from lxdnode.drivers.storage.base import (
 from lxdnode.drivers.storage.gauges import Gauge, of_file_system
 from lxdnode.drivers.undo import Undo
 
+T = TypeVar("T")
 _AT_A_TIME = 4
 """How many volumes are removed together: each waits for the disk most of the time."""
 
@@ -79,7 +81,7 @@ class Dir(Driver):
 
     async def _remove(self, path: Path) -> None:
         """Removes such a directory with all that is in it; nothing when there is none."""
-        await tree.remove(path)
+        await tree.remove_in_threads(path)
 
     async def mount(self) -> None:
         if not self.source.is_dir():
@@ -139,17 +141,25 @@ class Dir(Driver):
         return path
 
     async def _make_directory(self, volume: Volume) -> None:
-        path = self._make_way(volume)
+        path = await self._make_way(volume)
         await self._make(path)
-        path.chmod(0o700 if volume.kind is Kind.IMAGE else 0o711)
+        await self._look(volume, partial(path.chmod, 0o700 if volume.kind is Kind.IMAGE else 0o711))
 
-    def _make_way(self, volume: Volume) -> Path:
+    async def _look(self, volume: Volume, call: Callable[[], T]) -> T:
+        """Makes a call that looks into the directory above a volume. A container can keep that of custom volumes locked
+        (drivers/DESIGN.md). The others are spared the thread: containers are made faster."""
+        return await trio.to_thread.run_sync(call) if volume.kind is Kind.CUSTOM else call()
+
+    async def _make_way(self, volume: Volume) -> Path:
         """Makes the directories above that of a volume; returns where the volume is to be. DriverError when something
         is there."""
+        return await self._look(volume, partial(self._make_parents, volume))
+
+    def _make_parents(self, volume: Volume) -> Path:
         path = self.path(volume)
         for above in reversed(path.parents[: volume.name.count("/") + 1]):
             if not above.exists():
-                above.mkdir()
+                above.mkdir(exist_ok=True)
                 above.chmod(DIRECTORIES[volume.kind][1])
         if path.exists():
             raise DriverError(f"{path} exists already; it is not taken over as {volume}")
@@ -190,7 +200,7 @@ class Dir(Driver):
 
     async def rename_volume(self, volume: Volume, name: str) -> None:
         renamed = Volume(volume.kind, name)
-        if self.path(renamed).exists():
+        if await self._look(renamed, self.path(renamed).exists):
             raise DriverError(f"{self.path(renamed)} exists already; {volume} keeps its name")
         self.path(renamed).parent.mkdir(mode=DIRECTORIES[volume.kind][1], exist_ok=True)
         # A file system moves one thing at a time to another directory, and a container can keep its turn for ever.
@@ -198,7 +208,7 @@ class Dir(Driver):
         await self._leave(volume)
 
     async def has_volume(self, volume: Volume) -> bool:
-        return self.path(volume).is_dir()
+        return await self._look(volume, self.path(volume).is_dir)
 
     async def configure_volume(self, volume: Volume) -> None:
         """Volumes have no keys here but their size."""
