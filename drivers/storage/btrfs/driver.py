@@ -142,7 +142,7 @@ class Btrfs(Dir, Sender):
         await trio.to_thread.run_sync(subvolumes.create, path)
 
     async def _remove(self, path: Path) -> None:
-        if subvolumes.is_subvolume(path):
+        if await trio.to_thread.run_sync(subvolumes.is_subvolume, path):
             try:
                 await trio.to_thread.run_sync(subvolumes.delete, path)
             except DriverError:  # The kernel wants room by the limit even to remove a subvolume that lies in it.
@@ -164,7 +164,9 @@ class Btrfs(Dir, Sender):
 
     async def _snapshot(self, source: Path, target: Path) -> bool:
         """Whether the kernel could copy all: see `nesting.snapshot`."""
-        return subvolumes.is_subvolume(source) and await trio.to_thread.run_sync(_snapshot_counted, source, target)
+        return await trio.to_thread.run_sync(
+            lambda: subvolumes.is_subvolume(source) and _snapshot_counted(source, target)
+        )
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
         path = self.path(volume)
@@ -175,9 +177,7 @@ class Btrfs(Dir, Sender):
             await super().restore_volume(snapshot, volume)
             return
         await self._remove(before)
-        if path.exists():
-            path.rename(before)
-        fresh.rename(path)
+        await trio.to_thread.run_sync(_replace, path, fresh, before)
         await self._remove(before)
         await tree.sync_names(path.parent)
 
@@ -207,6 +207,13 @@ class Btrfs(Dir, Sender):
 
     async def usage(self, volume: Volume) -> int | None:
         return await quotas.usage(self.path(volume))
+
+
+def _replace(path: Path, fresh: Path, before: Path) -> None:
+    """Both in one thread, so that no cancellation comes between."""
+    if path.exists():
+        path.rename(before)
+    fresh.rename(path)
 
 
 def _snapshot_counted(source: Path, target: Path) -> bool:
