@@ -240,6 +240,9 @@ class Membership:
             for noun in self._nouns:
                 noun.check_removable(view, leaving.number)
             rules.check_removable(view)
+        elif keypair.is_own_make(node.shown.certificate):
+            staying = node.members.reachable() - {leaving.number}  # Who is away may be the next to be removed.
+            rules.check_upgraded(one for one in rules.members(view) if one.number in staying)
         async with node.locks.hold("removal", name):
             node.notes.put(_REMOVALS, str(leaving.number), _Removal())
             await self._remove(leaving, force, author)

@@ -1,5 +1,7 @@
 """What may be written about the cluster and its members (spec/clustering.md, raft/DESIGN.md, "Members")."""
 
+from collections.abc import Iterable
+
 import msgspec
 
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError, NotFound
@@ -30,6 +32,13 @@ def show(draft: Draft, pair: KeyPair) -> None:
     if cluster is None or not cluster.enabled:
         raise Invalid("This server is not in a cluster: lxd-node certificate replaces its own certificate")
     draft.put(CLUSTERS, CLUSTER, msgspec.structs.replace(cluster, certificate=pair.certificate, private_key=pair.key))
+
+
+def check_upgraded(needed: Iterable[Member]) -> None:
+    """Invalid while one of some members runs the first release, which knows one certificate of the cluster alone: with
+    another one it would be cut off."""
+    if older := ", ".join(member.name for member in needed if not member.proves_itself):
+        raise Invalid(f"Nothing was changed: {older} must be upgraded first, for this replaces the certificate")
 
 
 def check_no_members_key(view: View, pair: KeyPair) -> None:

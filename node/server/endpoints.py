@@ -125,6 +125,7 @@ class Endpoints:
 
         def rule(draft: Draft) -> None:
             rules.check_no_members_key(draft, pair)
+            rules.check_upgraded(rules.members(draft))
             rules.show(draft, pair)
 
         await self._node.store.transact(rule, author=author, request=request)

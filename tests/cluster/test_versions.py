@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from lxdnode.node.version import VERSION
+from lxdnode.node.wire.keypair import make
 from lxdnode.raft.transaction import LEVEL
 from tests.cluster.conftest import POOL
 from tests.cluster.test_store_faults import damage
@@ -65,6 +66,14 @@ def founded(directory: Path, source: Path, members: int) -> Iterator[Cluster]:
 def old_three(directory: Path, released: Path) -> Iterator[Cluster]:
     """Three members of the last release."""
     yield from founded(directory / "o", released, 3)
+
+
+@pytest.fixture
+def mixed(directory: Path, released: Path, tmp_path: Path) -> Iterator[Cluster]:
+    """Three members, of which the first has been upgraded."""
+    for made in founded(directory / tmp_path.name[-8:], released, 3):
+        change_to(ROOT, made[1])
+        yield made
 
 
 @pytest.fixture(scope="module")
@@ -212,6 +221,26 @@ def test_a_server_of_the_last_release_joins_through_an_upgraded_member(directory
         made[1].post("/1.0/storage-pools/default/volumes/custom?target=m2", {"name": "there"})
     finally:
         made.stop()
+
+
+def test_the_clusters_certificate_stays_while_a_member_is_older(mixed: Cluster) -> None:
+    """The last release neither shows another one nor takes it from the others: it was cut off."""
+    pair = make()
+    body = {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}
+    with pytest.raises(ApiError, match="m2, m3 must be upgraded first"):
+        mixed[1].put("/1.0/cluster/certificate", body)
+
+
+def test_force_waits_for_the_upgrade_of_those_who_stay(mixed: Cluster) -> None:
+    """It replaces the cluster's certificate too, and so parted the two that were left."""
+    first, older, dead = mixed.members
+    dead.kill()
+    within(10, "the two go on", lambda: first.request("POST", "/1.0/profiles", {"name": "before"})[0] < 400)
+    with pytest.raises(ApiError, match=": m2 must be upgraded first"):
+        first.delete("/1.0/cluster/members/m3?force=1")
+    change_to(ROOT, older)
+    first.delete("/1.0/cluster/members/m3?force=1")
+    within(10, "both write", lambda: older.request("POST", "/1.0/profiles", {"name": "later"})[0] < 400)
 
 
 def test_an_older_member_keeps_what_it_does_not_know(four: Cluster, coming: Path) -> None:

@@ -15,8 +15,17 @@ from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.node import Locks
 from lxdnode.node.store.documents import Draft
 from lxdnode.node.store.store import Store
+from lxdnode.node.wire.keypair import make
+from lxdnode.raft.log import Log
 from tests.harness.changes import member_put
 from tests.harness.logs import Cluster, change, within
+
+
+def _membership(log: Log, directory: Path) -> membership.Membership:
+    number = log.identity.member
+    node: Any = SimpleNamespace(store=Store(log, number), log=log, member=number, locks=Locks(), shown=make())
+    node.notes, node.members = Notes(directory / f"notes{number}"), SimpleNamespace(reachable=set)
+    return membership.Membership(node, *[cast(Any, None)] * 4)
 
 
 async def test_who_does_not_give_up_its_vote_in_time_stays_a_member(
@@ -33,9 +42,8 @@ async def test_who_does_not_give_up_its_vote_in_time_stays_a_member(
 
     await store.transact(rule, author="test", request="name it")
     monkeypatch.setattr(membership, "LEAVE_LIMIT", 0.2)
-    node: Any = SimpleNamespace(store=store, log=log, member=1, locks=Locks(), notes=Notes(tmp_path / "notes"))
     with pytest.raises(Unavailable, match="m3 did not give up its vote"):
-        await membership.Membership(node, *[cast(Any, None)] * 4).remove("m3", force=True, author="test")
+        await _membership(log, tmp_path).remove("m3", force=True, author="test")
     found = store.view().get(MEMBERS, "3")
     assert found is not None
     assert found.phase == "member"
@@ -47,19 +55,14 @@ async def test_a_late_take_back_leaves_the_removal_by_another_member_alone(
     cluster = Cluster(tmp_path, nursery)
     await cluster.found(3)
 
-    def at(number: int) -> membership.Membership:
-        log, notes = cluster.logs[number], Notes(tmp_path / f"notes{number}")
-        node: Any = SimpleNamespace(store=Store(log, number), log=log, member=number, locks=Locks(), notes=notes)
-        return membership.Membership(node, *[cast(Any, None)] * 4)
-
     def phase() -> str:
         return dict(store.view().all(MEMBERS))["3"].phase
 
     store, third = Store(cluster.logs[1], 1), Member(number=3, name="m3", voter=True)
     await store.transact(lambda draft: draft.put(MEMBERS, "3", third), author="test", request="name it")
-    nursery.start_soon(at(2).remove, "m3", True, "test")
+    nursery.start_soon(_membership(cluster.logs[2], tmp_path).remove, "m3", True, "test")
     await within(5, lambda: phase() == "leaving")
-    await at(1)._keep(3, "test")
+    await _membership(cluster.logs[1], tmp_path)._keep(3, "test")
     assert phase() == "leaving"
 
 
