@@ -278,8 +278,11 @@ def check_removable(view: View) -> None:
 
 def remove(draft: Draft, leaving: Member) -> None:
     """Ends a membership: its name is free, its key is no longer trusted, its number is not used again. All logins end
-    with it, since it knows what signs them."""
+    with it, since it knows what signs them. So do the removals that it has begun: nobody else would end them."""
     current = _known(draft, leaving.number)
+    for other in members(draft):
+        if other.phase == "leaving" and other.remover == current.number:
+            keep(draft, other.number, current.number)
     logins.end_all(draft)
     draft.unname(KIND, current.name)
     draft.put(MEMBERS, str(current.number), msgspec.structs.replace(current, phase="removed", voter=False))

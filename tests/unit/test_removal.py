@@ -11,6 +11,7 @@ import trio
 from lxdnode.node.cluster import membership, voters
 from lxdnode.node.durable import Notes
 from lxdnode.node.errors import Unavailable
+from lxdnode.node.members import rules
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.node import Locks
 from lxdnode.node.store.documents import Draft
@@ -64,6 +65,15 @@ async def test_a_late_take_back_leaves_the_removal_by_another_member_alone(
     await within(5, lambda: phase() == "leaving")
     await _membership(cluster.logs[1], tmp_path)._keep(3, "test")
     assert phase() == "leaving"
+
+
+async def test_a_removal_ends_with_the_member_that_has_begun_it(tmp_path: Path, nursery: trio.Nursery) -> None:
+    cluster = Cluster(tmp_path, nursery)
+    await cluster.found(3)
+    draft = Draft(cluster.logs[1].state)
+    rules.begin_removal(draft, 3, remover=2)
+    rules.remove(draft, Member(number=2))
+    assert [(one.number, one.phase) for one in rules.members(draft)] == [(1, "member"), (3, "member")]
 
 
 async def test_no_vote_is_taken_while_the_disk_of_a_needed_voter_takes_nothing(
