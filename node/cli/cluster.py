@@ -14,6 +14,9 @@ from lxdnode.node.cli.output import format_option, progress, show, show_losses
 from lxdnode.node.settings.keys import with_port
 from lxdnode.node.wire.fingerprint import fingerprint_of_pem
 
+_RENEWED = "It has the cluster's key, so the cluster shows another certificate now: clients must accept that anew"
+_TO_RENEW = 'It has the key of the certificate that you gave the cluster. Replace both: "lxd-node cluster certificate"'
+
 _LIST = ("name", "url", "role", "status", "message", "version", "heartbeat_age", "clock_skew")
 _STATUS = ("name", "role", "phase", "heartbeat_age", "clock_skew", "applied", "certificate", "version")
 
@@ -138,16 +141,17 @@ def join(
 @click.option("--force", is_flag=True, help="Remove it though it holds containers or cannot be reached.")
 def remove(directory: str | None, name: str, force: bool) -> None:
     """Remove a member from the cluster. With --force, what only that one has is listed, and given up."""
+    from lxdnode.node.wire.keypair import is_own_make  # Slow to load, and no other command needs it.
+
     client, path = Client(state_directory(directory)), f"/1.0/cluster/members/{quote(name, safe='')}"
     lost = client.ask("GET", f"/internal/cluster/recover?without={quote(name, safe='')}") if force else []
+    shown = client.ask("GET", "/1.0")["environment"]["certificate"]
     with progress("removing"):
         client.ask("DELETE", path + ("?force=1" if force else ""))
     click.echo(f"{name} was removed")
     if force:
         show_losses(lost)
-        click.echo(
-            "It has the cluster's key, so the cluster shows another certificate now: clients must accept that anew"
-        )
+        click.echo(_RENEWED if is_own_make(shown) else _TO_RENEW)
 
 
 @cluster.command()

@@ -23,12 +23,14 @@ cli.main()
 """
 
 
-def _certified_again(pair: KeyPair) -> KeyPair:
+def _certified_again(pair: KeyPair, name: x509.Name | None = None) -> KeyPair:
     """The same key with another certificate, as an authority gives for another name or year."""
     old, key = x509.load_der_x509_certificate(pair.der), serialization.load_pem_private_key(pair.key.encode(), None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)
     times = old.not_valid_before_utc, old.not_valid_after_utc
-    builder = x509.CertificateBuilder(old.issuer, old.subject, key.public_key(), 1, *times, list(old.extensions))
+    builder = x509.CertificateBuilder(
+        old.issuer, name or old.subject, key.public_key(), 1, *times, list(old.extensions)
+    )
     return KeyPair(builder.sign(key, hashes.SHA384()).public_bytes(serialization.Encoding.PEM).decode(), pair.key)
 
 
@@ -72,5 +74,18 @@ def test_who_was_let_in_with_the_clusters_key_by_an_older_version_takes_another(
         two.join(two[2])
         within(10, "it has its own", lambda: (two[2].directory / "server.key").read_text() != known.key)
         two[2].post("/1.0/profiles", {"name": "marker"})
+    finally:
+        two.stop()
+
+
+def test_a_removal_by_force_tells_of_a_certificate_that_it_cannot_replace(directory: Path) -> None:
+    two = Cluster(directory / "given", 2, PREFIX + "j")
+    pair = _certified_again(keypair.make(), x509.Name.from_rfc4514_string("O=Ours"))
+    try:
+        two.start().form(storage_pools=[POOL])
+        body = {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}
+        two[1].put("/1.0/cluster/certificate", body)
+        within(10, "it is shown", lambda: two[1].get("/1.0")["environment"]["certificate"] == pair.certificate)
+        assert b"Replace both" in two[1].command("cluster", "remove", "--force", "m2").stdout
     finally:
         two.stop()
