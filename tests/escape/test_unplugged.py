@@ -73,3 +73,14 @@ def test_a_device_that_is_back_with_other_numbers_leaves_its_old_ones(guest: Gue
     node.with_name("new").rename(node)
     within(10, "the old numbers are closed", lambda: guest.run(": </kept")[0] != 0)
     within(10, "the new ones are there", lambda: guest.run("head -c 1 /dev/stick") == (0, "\0"))
+
+
+def test_a_disk_that_cannot_be_unmounted_keeps_no_device_that_is_taken(guest: Guest, profile: str, node: Path) -> None:
+    """Nobody watches for one that the documents do not want."""
+    stick = ("stick", "unix-char", f"source={node}", "path=/dev/stick", "required=false")
+    guest.server.lxc("profile", "device", "add", profile, *stick)
+    guest.power("start")
+    assert guest.run("mv /srv/shared /srv/kept && touch /srv/shared && : </dev/stick") == (0, "")
+    assert guest.run("touch /kept && mount --bind /dev/stick /kept && : </kept") == (0, "")
+    assert guest.server.lxc("profile", "device", "remove", profile, "files", "stick", check=False).returncode
+    assert guest.run(": </kept")[0] != 0

@@ -88,7 +88,7 @@ class Plugging:
         as it was, and what was done before stays."""
         wanted = {plug.name: plug for plug in self._plugs(found, has_map(live.running.init.pid))}
         try:
-            for name, plugged in list(live.plugged.items()):
+            for name, plugged in _nodes_first(live.plugged):
                 if name not in RESERVED and not _stays(plugged, wanted.get(name)):
                     await self._unplug(found, live, name)
             for name, plug in wanted.items():
@@ -365,6 +365,11 @@ def _start(plug: Plug) -> list[Part]:
 def _rules_first(parts: list[Part]) -> list[Part]:
     """The order in which parts go: root inside can hold up the others, and the next device gets the same numbers."""
     return sorted(parts, key=lambda part: isinstance(part, Access))[::-1]
+
+
+def _nodes_first(plugged: Mapping[str, Plugged]) -> list[tuple[str, Plugged]]:
+    """The order in which devices go: root inside can have a disk or a nic fail, and would keep those after it."""
+    return sorted(plugged.items(), key=lambda one: not any(isinstance(part, Access) for part in one[1].parts))
 
 
 def _is_shared(live: Live, name: str, part: Access) -> bool:
