@@ -175,6 +175,8 @@ def inflate(archive: Path) -> Memory | None:
 
     Blocks for some ms the first time; call it from a worker thread."""
     found = archive.stat()
+    if found.st_size > LIMIT:  # Python passes over zeros behind the end one by one, and counts none of them.
+        return None
     return _inflate(archive, found.st_ino, found.st_size, found.st_mtime_ns)
 
 

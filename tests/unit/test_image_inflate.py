@@ -31,3 +31,8 @@ def test_what_is_large_or_broken_is_left_to_tar(tmp_path: Path) -> None:
     assert inflate(large) is None
     assert inflate(broken) is None
     assert not [name for name in descriptors() if "memfd:image" in name]
+
+
+def test_a_file_that_is_large_by_its_padding_is_left_to_tar(tmp_path: Path) -> None:
+    (padded := tmp_path / "padded").write_bytes(gzip.compress(b"small") + bytes(LIMIT))
+    assert inflate(padded) is None
