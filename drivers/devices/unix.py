@@ -39,21 +39,30 @@ def is_there(device: Device, pools: Path) -> bool:
     return all(source.exists() for source in _watched(device, pools))
 
 
-def has_left(device: Device, pools: Path, parts: list[Part]) -> bool:
-    """Whether a watched node of which `parts` were made has gone from the host, or is back with other numbers."""
-    for source in _watched(device, pools) if device["type"] in _KINDS else ():
-        try:
-            numbers = source.stat().st_rdev
-        except OSError:
-            return True
-        return Access(f"{_KINDS[device['type']][1]} {os.major(numbers)}:{os.minor(numbers)} rwm") not in parts
-    return False
+def has_left(part: Part) -> bool:
+    """Whether a part is the rule for a node that has gone from the host, or is back with other numbers."""
+    if not isinstance(part, Access) or not part.source:
+        return False
+    try:
+        found = Path(part.source).stat()
+    except OSError:
+        return True
+    letter = next((letter for kind, letter, _ in _KINDS.values() if kind == stat.S_IFMT(found.st_mode)), "")
+    return part.rule != _rule(letter, found.st_rdev)
+
+
+def _rule(letter: str, numbers: int) -> str:
+    return f"{letter} {os.major(numbers)}:{os.minor(numbers)} rwm"
+
+
+def _comes_and_goes(device: Device) -> bool:
+    return is_false(device.get("required")) and not device.get("major")
 
 
 def _watched(device: Device, pools: Path) -> list[Path]:
     """An optional node that gets its numbers from the host. `start` refuses one in a pool, which a profile can bring,
     and says what is wrong with a way that cannot be gone."""
-    if is_false(device.get("required")) and not device.get("major"):
+    if _comes_and_goes(device):
         with suppress(OSError):
             return [] if sources.in_pool(_source(device), pools) else [_source(device)]
     return []
@@ -75,10 +84,11 @@ def _look(device: Device, pools: Path | None) -> None:
             raise ValueError(f"Path specified for {device['type']} device is a {word} device.")
 
 
-def of_host(plug: Plug, node: Path) -> list[Part]:
+def of_host(plug: Plug, node: Path, *, may_leave: bool = False) -> list[Part]:
     """A character device of the host under its own path, with the owner and the mode that the entry gives; without one
     the host's mode. DriverError."""
     given = {key: plug.entry[key] for key in ("uid", "gid", "mode") if plug.entry.get(key)}
+    given["required"] = "false" if may_leave else "true"
     try:
         mode = f"{node.stat().st_mode & 0o777:04o}"
     except OSError:
@@ -99,13 +109,14 @@ def start(plug: Plug) -> list[Part]:
         os.mknod(node, kind, os.makedev(major, minor))
     os.chown(node, *to_host(plug.idmap, _integer(device, "uid", path), _integer(device, "gid", path)))
     node.chmod(parse_mode(device.get("mode") or "0660", path))
-    return [Access(f"{letter} {major}:{minor} rwm"), Mount(node, path, ("bind",), owns_target=True)]
+    source = str(_source(device)) if _comes_and_goes(device) else ""
+    return [Access(f"{letter} {major}:{minor} rwm", source), Mount(node, path, ("bind",), owns_target=True)]
 
 
 def permit(nodes: Iterable[Path]) -> list[Part]:
     """What a container needs to use character devices of the host that come into it by another way than `start`."""
     found = (node.stat() for node in nodes if node.is_char_device())
-    return [Access(f"c {os.major(one.st_rdev)}:{os.minor(one.st_rdev)} rwm") for one in found]
+    return [Access(_rule("c", one.st_rdev)) for one in found]
 
 
 def _is_node(path: Path, kind: int, numbers: int) -> bool:

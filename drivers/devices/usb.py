@@ -25,7 +25,7 @@ def _start(plug: Plug) -> list[Part]:
     parts: list[Part] = []
     for node in _matching(plug.entry):
         try:
-            parts += of_host(plug, node)
+            parts += of_host(plug, node, may_leave=True)
         except DriverError:
             if is_true(plug.entry.get("required")):
                 raise

@@ -120,9 +120,11 @@ class Mount(msgspec.Struct, frozen=True, tag_field="part"):
 
 
 class Access(msgspec.Struct, frozen=True, tag_field="part"):
-    """A rule of the control group for devices, such as `c 1:5 rwm`."""
+    """A rule of the control group for devices, such as `c 1:5 rwm`. `source`: a node of the host that comes and goes,
+    for which alone the rule holds."""
 
     rule: str
+    source: str = ""
 
 
 Part = Nic | Mount | Access

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.escape.conftest import Guest, Outside
-from tests.harness.daemons import within
+from tests.escape.test_commands import deaf_files, keeps_answering, mounts
+from tests.harness.daemons import ApiError, within
 
 pytestmark = pytest.mark.slow
 
@@ -84,3 +85,32 @@ def test_a_disk_that_cannot_be_unmounted_keeps_no_device_that_is_taken(guest: Gu
     assert guest.run("touch /kept && mount --bind /dev/stick /kept && : </kept") == (0, "")
     assert guest.server.lxc("profile", "device", "remove", profile, "files", "stick", check=False).returncode
     assert guest.run(": </kept")[0] != 0
+
+
+def test_files_that_never_answer_keep_no_device_that_has_left(guest: Guest, node: Path, fuse: None) -> None:
+    """The unmount of the first node waits for them, and with it all other work on the container's devices."""
+    other = node.with_name("other")
+    os.mknod(other, stat.S_IFCHR | 0o600, os.makedev(1, 11))
+    optional = {"type": "unix-char", "required": "false"}
+    guest.plug(
+        a={**optional, "source": str(other), "path": "/mnt/a"}, b={**optional, "source": str(node), "path": "/b"}
+    )
+    guest.power("start")
+    assert guest.run("touch /kept && mount --bind /b /kept && : </kept") == (0, "")
+    with deaf_files(guest, mounts(guest), "/mnt"):
+        other.unlink()
+        keeps_answering(guest)
+        node.unlink()
+        within(10, "the device is closed", lambda: guest.run(": </kept")[0] != 0)
+
+
+def test_a_change_that_is_taken_back_leaves_its_device_open(guest: Guest, node: Path) -> None:
+    """The rule goes before the step that fails."""
+    guest.plug(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick"})
+    guest.power("start")
+    failing = guest.server.get(guest.url)
+    del failing["devices"]["stick"]
+    failing["config"]["linux.kernel_modules"] = "no_such_module"
+    with pytest.raises(ApiError, match="no_such_module"):
+        guest.server.put(guest.url, failing)
+    within(10, "the device is open", lambda: guest.run(": </dev/stick") == (0, ""))

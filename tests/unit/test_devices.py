@@ -88,8 +88,8 @@ def plug(**entry: str) -> Plug:
     ],
 )
 def test_only_a_change_in_place_leaves_a_device_plugged(old: dict[str, str], new: dict[str, str], stays: bool) -> None:
-    assert plugging._stays(Plugged(old, []), plug(**new)) is stays
-    assert plugging._stays(Plugged(old, []), None) is False
+    assert plugging._stays(Plugged(old, []), new) is stays
+    assert plugging._stays(Plugged(old, []), {}) is False
 
 
 def test_what_is_plugged_survives_its_note(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ async def test_a_container_that_stalls_holds_up_no_other_and_misses_nothing(
         if id == "stalls":
             await goes_on.wait()
 
-    nursery.start_soon(Hotplug(live, apply, tmp_path / "pools").run)
+    nursery.start_soon(Hotplug(live, [apply], tmp_path / "pools").run)
     with trio.fail_after(10):
         assert {await applied.receive(), await applied.receive()} == {"stalls", "other"}
         (tmp_path / "stick").mkdir()

@@ -23,7 +23,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import parcels
 from lxdnode.drivers.host.apparmor import AppArmor
 from lxdnode.drivers.host.syncing import sync_folder
-from lxdnode.drivers.runtime.configure import Nic
+from lxdnode.drivers.runtime.configure import Access, Nic
 from lxdnode.drivers.runtime.containers import Running, Target
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.node.containers import configuration
@@ -180,6 +180,9 @@ class Live:
     operation sees to what follows its end. `applied`: its expanded configuration, as far as it is in force; `wanted`:
     its expanded devices; `plugged`: those that are in it. `lock` is held by who changes these.
 
+    `leaving`: the names of those that are to go. `permitted`: the rules for device nodes that are in force, changed
+    under `ruling` (`permits.py`).
+
     `pausing`: it stands still for a moment, for who copies its files. `held`: it has come with its processes, which
     stand still until it is known that they stay; this reports them then.
 
@@ -195,6 +198,9 @@ class Live:
         self.applied: Mapping[str, str] = found.config
         self.wanted: Devices = found.devices
         self.plugged = plugged
+        self.leaving: set[str] = set()
+        self.permitted = {part.rule for one in plugged.values() for part in one.parts if isinstance(part, Access)}
+        self.ruling = trio.Lock()
         self.network: int | None = None
         self.lock = trio.Lock()
         self.guest = Guest()

@@ -21,10 +21,11 @@ from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.idmap import IdMap, can_map, has_map, of_container
 from lxdnode.drivers.runtime import checkpoint, configure, mounts, stage
-from lxdnode.drivers.runtime.configure import Access, Mount, Nic
+from lxdnode.drivers.runtime.configure import Mount, Nic
 from lxdnode.drivers.runtime.containers import Runtime
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.containers.records import Expanded
+from lxdnode.node.containers.running import permits
 from lxdnode.node.containers.running.live import Live, Paths, Plugged, load_plugged, save_plugged
 from lxdnode.node.containers.volatile import of_device
 from lxdnode.node.errors import NotFound, words_of
@@ -88,8 +89,8 @@ class Plugging:
         as it was, and what was done before stays."""
         wanted = {plug.name: plug for plug in self._plugs(found, has_map(live.running.init.pid))}
         try:
-            for name, plugged in _nodes_first(live.plugged):
-                if name not in RESERVED and not _stays(plugged, wanted.get(name)):
+            for name, plugged in list(live.plugged.items()):
+                if name not in RESERVED and (name not in wanted or not _stays(plugged, wanted[name].entry)):
                     await self._unplug(found, live, name)
             for name, plug in wanted.items():
                 if name not in live.plugged:
@@ -105,18 +106,12 @@ class Plugging:
         finally:
             save_plugged(self._paths(found).plugged, live.plugged)
 
-    async def close_left(self, found: Expanded, live: Live) -> None:
-        """Takes out what has left the host, whatever the documents want. Root inside can have a limit or another device
-        fail each time, and the next one that comes gets the same numbers. What fails here `bring` tries and tells."""
-        entries = {name: one.entry for name, one in live.plugged.items() if name not in RESERVED and one.entry}
-        for name, entry in entries.items():
-            with suppress(DriverError):
-                if unix.has_left(entry, self._directory / POOLS, live.plugged[name].parts):
-                    await self._unplug(found, live, name)
-                elif DEVICE_TYPES[entry["type"]].many:
-                    for plug in self._plugs(replace(found, devices={name: entry}), has_map(live.running.init.pid)):
-                        await self._thin_out(live, plug)
-        save_plugged(self._paths(found).plugged, live.plugged)
+    async def close_unwanted(self, found: Expanded, live: Live) -> None:
+        """Takes back the rules of the device nodes that are to go, before any work that root inside can have fail.
+        DriverError."""
+        plugged = ((name, one) for name, one in live.plugged.items() if name not in RESERVED)
+        live.leaving = {name for name, one in plugged if not _stays(one, found.devices.get(name, {}))}
+        await permits.settle(self._runtime, live)
 
     async def end(self, live: Live) -> None:
         """Takes back what was in a container that has ended. An interface with a name of its own goes at once: the
@@ -194,10 +189,13 @@ class Plugging:
 
     async def _take_out(self, found: Expanded, live: Live, name: str) -> None:
         """Removes what there is of a device."""
-        for part in _rules_first(live.plugged[name].parts):
+        live.leaving.add(name)
+        await permits.settle(self._runtime, live)
+        for part in reversed(live.plugged[name].parts):
             await self._remove(live, name, part)
         await trio.to_thread.run_sync(leftovers.remove, self._paths(found).devices, name)
         del live.plugged[name]
+        live.leaving.remove(name)
 
     async def _change(self, live: Live, plug: Plug) -> None:
         """Changes in place what can be. DriverError: it is as it was."""
@@ -210,18 +208,13 @@ class Plugging:
         live.plugged[plug.name] = Plugged(dict(plug.entry), plugged.parts)
         live.guest.tell_device("updated", plug.name, plug.entry)
 
-    async def _thin_out(self, live: Live, plug: Plug) -> list[Part]:
-        """Takes out the parts of a device that have gone from the host; returns those that it has there now."""
-        plugged = live.plugged[plug.name]
-        parts = await trio.to_thread.run_sync(_start, plug)
-        for part in _rules_first([part for part in plugged.parts if part not in parts]):
-            await self._remove(live, plug.name, part)
-            plugged.parts.remove(part)
-        return parts
-
     async def _follow(self, found: Expanded, live: Live, plug: Plug) -> None:
         """Adds what has come to match on the host, and takes out what has gone from there."""
-        plugged, parts = live.plugged[plug.name], await self._thin_out(live, plug)
+        plugged, parts = live.plugged[plug.name], await trio.to_thread.run_sync(_start, plug)
+        for part in [part for part in plugged.parts if part not in parts]:
+            await self._remove(live, plug.name, part)
+            plugged.parts.remove(part)
+        await permits.settle(self._runtime, live)
         try:
             for part in [part for part in parts if part not in plugged.parts]:
                 self._note(found, live, plug.name, Plugged({}, [*plugged.parts, part]))
@@ -258,7 +251,7 @@ class Plugging:
             elif isinstance(part, Forward):
                 await self._forward(live, name, part)
             else:
-                await self._permit(live, part, "devices.allow")
+                await permits.settle(self._runtime, live)
 
     async def _remove(self, live: Live, name: str, part: Part) -> None:
         pid = live.running.init.pid
@@ -271,8 +264,6 @@ class Plugging:
             await trio.to_thread.run_sync(links.detach, part, f"/proc/{pid}/ns/net")
         elif isinstance(part, Forward):
             await trio.to_thread.run_sync(forwarding.stop, part.file)
-        elif not configure.is_for_all(part.rule) and not _is_shared(live, name, part):
-            await self._permit(live, part, "devices.deny")
 
     async def _forward(self, live: Live, name: str, part: Forward) -> None:
         try:
@@ -302,10 +293,6 @@ class Plugging:
                             "a proxy does not start", container=live.running.name, device=name, error=str(error)
                         )
             await trio.sleep(_PAUSE)
-
-    async def _permit(self, live: Live, part: Access, file: str) -> None:
-        if configure.has_device_rules(self._runtime.layout):
-            await self._runtime.set_group(live.running.name, file, part.rule)
 
     def _plugs(self, found: Expanded, is_mapped: bool) -> Iterator[Plug]:
         """The devices that are to be there, by type, disks by path, then by name. Of nodes with one path the first:
@@ -362,21 +349,6 @@ def _start(plug: Plug) -> list[Part]:
         return DEVICE_TYPES[plug.entry["type"]].start(plug)
 
 
-def _rules_first(parts: list[Part]) -> list[Part]:
-    """The order in which parts go: root inside can hold up the others, and the next device gets the same numbers."""
-    return sorted(parts, key=lambda part: isinstance(part, Access))[::-1]
-
-
-def _nodes_first(plugged: Mapping[str, Plugged]) -> list[tuple[str, Plugged]]:
-    """The order in which devices go: root inside can have a disk or a nic fail, and would keep those after it."""
-    return sorted(plugged.items(), key=lambda one: not any(isinstance(part, Access) for part in one[1].parts))
-
-
-def _is_shared(live: Live, name: str, part: Access) -> bool:
-    """Whether another device of the container needs the same rule."""
-    return any(part in plugged.parts for other, plugged in live.plugged.items() if other != name)
-
-
 def for_lxc(plugged: Mapping[str, Plugged]) -> list[configure.Part]:
     """What LXC makes at a start; the rest follows it (`Plugging.complete`)."""
     return [part for one in plugged.values() for part in one.parts if not isinstance(part, Forward)]
@@ -387,10 +359,12 @@ def _order(device: tuple[str, Mapping[str, str]]) -> tuple[str, str, str]:
     return entry["type"], entry.get("path", "") if entry["type"] == "disk" else "", name
 
 
-def _stays(plugged: Plugged, wanted: Plug | None) -> bool:
-    """Whether a device stays in the container, and is at most changed in place."""
-    if wanted is None or wanted.entry["type"] != plugged.entry.get("type"):
+def _stays(plugged: Plugged, new: Mapping[str, str]) -> bool:
+    """Whether a device stays in the container with an entry, and is at most changed in place."""
+    old = plugged.entry
+    if not new or new["type"] != old.get("type"):
         return False
-    old, new = plugged.entry, wanted.entry
-    changed = {key for key in old.keys() | new.keys() if old.get(key) != new.get(key)}
-    return all(DEVICE_TYPES[new["type"]].is_live(key) for key in changed)
+    kind = DEVICE_TYPES[new["type"]]
+    if not kind.many and any(map(unix.has_left, plugged.parts)):
+        return False
+    return all(kind.is_live(key) for key in old.keys() | new.keys() if old.get(key) != new.get(key))

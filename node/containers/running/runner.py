@@ -26,7 +26,7 @@ from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import rules, volatile
 from lxdnode.node.containers.maas.registration import Registration
 from lxdnode.node.containers.records import FROZEN, RUNNING, Expanded, expand
-from lxdnode.node.containers.running import starting
+from lxdnode.node.containers.running import permits, starting
 from lxdnode.node.containers.running.hotplug import Hotplug, Lxcfs
 from lxdnode.node.containers.running.live import (
     Live,
@@ -78,7 +78,7 @@ class Runner(LiveContainers):
         self.takeover = Takeover(node, self, self.reports, self.layout)
         self.found = trio.Event()
         self._resources = Resources(storage, self.layout, self._live, node.directory / POOLS)
-        self._hotplug = Hotplug(self._live, self.apply, node.directory / POOLS)
+        self._hotplug = Hotplug(self._live, (self._settle, self.apply), node.directory / POOLS)
         self._lxcfs = Lxcfs(node.directory, self._live)
         self._nursery: trio.Nursery
         self._early: list[Callable[[], Awaitable[None]]] = []
@@ -214,6 +214,10 @@ class Runner(LiveContainers):
         async with self.alone(id):
             await self.apply_within(id)
 
+    async def _settle(self, id: str) -> None:
+        if live := self._live.get(id):
+            await permits.settle(self.runtime, live)
+
     @asynccontextmanager
     async def alone(self, id: str) -> AsyncIterator[None]:
         """Nobody else brings a running container to its documents during the block: what a change writes and takes
@@ -229,7 +233,7 @@ class Runner(LiveContainers):
         await self._node.bookmark.move()  # After the look at the documents: they go on while it is written.
         if live is None or found is None or not live.running.alive:
             return
-        await self._plugging.close_left(found, live)
+        await self._plugging.close_unwanted(found, live)
         if found.config.get("linux.kernel_modules") != live.applied.get("linux.kernel_modules"):
             await modules.load(found.config.get("linux.kernel_modules", ""))
         await self._restrict(found, live)

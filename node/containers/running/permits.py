@@ -1,0 +1,27 @@
+"""The rules of the control group by which a running container may open device nodes.
+
+Owns which ones are in force: those of devices that the documents want, and that have not left the host, whose next
+device gets the same numbers. Refuses to mount, and to wait for `Live.lock`: root inside can hold up both."""
+
+from lxdnode.drivers.devices import unix
+from lxdnode.drivers.runtime import configure
+from lxdnode.drivers.runtime.configure import Access
+from lxdnode.drivers.runtime.containers import Runtime
+from lxdnode.node.containers.running.live import Live
+
+
+async def settle(runtime: Runtime, live: Live) -> None:
+    """Takes back the rules that a container is not to have, and gives it those that it lacks. DriverError."""
+    if live.permitted == _wanted(live) and not live.ruling.locked():
+        return
+    async with live.ruling:
+        while live.running.alive and live.permitted != (wanted := _wanted(live)):
+            rule = min(live.permitted - wanted or wanted - live.permitted)
+            if configure.has_device_rules(runtime.layout) and not configure.is_for_all(rule):
+                await runtime.set_group(live.running.name, "devices.allow" if rule in wanted else "devices.deny", rule)
+            live.permitted ^= {rule}
+
+
+def _wanted(live: Live) -> set[str]:
+    parts = (part for name, one in live.plugged.items() if name not in live.leaving for part in one.parts)
+    return {part.rule for part in parts if isinstance(part, Access) and not unix.has_left(part)}
