@@ -40,7 +40,7 @@ def is_there(device: Device, pools: Path) -> bool:
 
 
 def has_left(part: Part) -> bool:
-    """Whether a part is the rule for a node that has gone from the host, or is back with other numbers."""
+    """Whether a part is the rule for a node that has gone from the host, whatever has its name now."""
     if not isinstance(part, Access) or not part.source:
         return False
     try:
@@ -48,7 +48,7 @@ def has_left(part: Part) -> bool:
     except OSError:
         return True
     letter = next((letter for kind, letter, _ in _KINDS.values() if kind == stat.S_IFMT(found.st_mode)), "")
-    return part.rule != _rule(letter, found.st_rdev)
+    return (part.rule, part.inode) != (_rule(letter, found.st_rdev), found.st_ino)
 
 
 def _rule(letter: str, numbers: int) -> str:
@@ -102,15 +102,16 @@ def start(plug: Plug) -> list[Part]:
     device = plug.entry
     kind, letter, word = _KINDS[device["type"]]
     path = device.get("path") or device["source"]
-    major, minor = _numbers(plug, kind, word)
+    major, minor, inode = _numbers(plug, kind, word)
     node = plug.keep("unix")
     if not _is_node(node, kind, os.makedev(major, minor)):
         node.unlink(missing_ok=True)
         os.mknod(node, kind, os.makedev(major, minor))
     os.chown(node, *to_host(plug.idmap, _integer(device, "uid", path), _integer(device, "gid", path)))
     node.chmod(parse_mode(device.get("mode") or "0660", path))
-    source = str(_source(device)) if _comes_and_goes(device) else ""
-    return [Access(f"{letter} {major}:{minor} rwm", source), Mount(node, path, ("bind",), owns_target=True)]
+    rule = f"{letter} {major}:{minor} rwm"
+    access = Access(rule, str(_source(device)), inode) if _comes_and_goes(device) else Access(rule)
+    return [access, Mount(node, path, ("bind",), owns_target=True)]
 
 
 def permit(nodes: Iterable[Path]) -> list[Part]:
@@ -127,11 +128,12 @@ def _is_node(path: Path, kind: int, numbers: int) -> bool:
     return (stat.S_IFMT(found.st_mode), found.st_rdev) == (kind, numbers)
 
 
-def _numbers(plug: Plug, kind: int, word: str) -> tuple[int, int]:
+def _numbers(plug: Plug, kind: int, word: str) -> tuple[int, int, int]:
+    """Major, minor, and the inode of the host's node if they come from there."""
     device = plug.entry
     if device.get("major"):
         path = device.get("path") or device["source"]
-        return _integer(device, "major", path), _integer(device, "minor", path)
+        return _integer(device, "major", path), _integer(device, "minor", path), 0
     source = _source(device)
     if sources.in_pool(source, plug.pools):  # A link there, or a node of an image, could name any device of the host.
         raise DriverError(f"Source '{source}' of device '{plug.name}' lies in a storage pool: give major and minor")
@@ -141,7 +143,7 @@ def _numbers(plug: Plug, kind: int, word: str) -> tuple[int, int]:
         raise DriverError(f"Missing source '{source}' for device '{plug.name}'") from None
     if stat.S_IFMT(found.st_mode) != kind:
         raise DriverError(f"Source '{source}' of device '{plug.name}' is no {word} device")
-    return os.major(found.st_rdev), os.minor(found.st_rdev)
+    return os.major(found.st_rdev), os.minor(found.st_rdev), found.st_ino
 
 
 def _integer(device: Device, key: str, path: str) -> int:

@@ -121,10 +121,11 @@ class Mount(msgspec.Struct, frozen=True, tag_field="part"):
 
 class Access(msgspec.Struct, frozen=True, tag_field="part"):
     """A rule of the control group for devices, such as `c 1:5 rwm`. `source`: a node of the host that comes and goes,
-    for which alone the rule holds."""
+    for which alone the rule holds. `inode`: of that node, since another device may get its name and its numbers."""
 
     rule: str
     source: str = ""
+    inode: int = 0
 
 
 Part = Nic | Mount | Access

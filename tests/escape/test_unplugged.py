@@ -5,6 +5,7 @@ import shutil
 import stat
 import tempfile
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from tests.escape.conftest import Guest, Outside
 from tests.escape.test_commands import deaf_files, keeps_answering, mounts
 from tests.harness.daemons import ApiError, within
+from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
 
@@ -114,3 +116,50 @@ def test_a_change_that_is_taken_back_leaves_its_device_open(guest: Guest, node: 
     with pytest.raises(ApiError, match="no_such_module"):
         guest.server.put(guest.url, failing)
     within(10, "the device is open", lambda: guest.run(": </dev/stick") == (0, ""))
+
+
+class Bus:
+    """What a USB bus shows of its fifth device, to the daemon alone. The numbers of a node follow from its name."""
+
+    def __init__(self, root: Path) -> None:
+        self._facts = root / "sys/bus/usb/devices/1-1"
+        self._node = root / "dev/bus/usb/001/005"
+        self._facts.mkdir(parents=True)
+        self._node.parent.mkdir(parents=True)
+
+    def push_in(self, vendor: str) -> None:
+        for name, value in {"idVendor": vendor, "idProduct": "0001", "busnum": "1", "devnum": "5"}.items():
+            (self._facts / name).write_text(value)
+        os.mknod(self._node, stat.S_IFCHR | 0o600, Path("/dev/loop-control").stat().st_rdev)
+
+    def pull_out(self) -> None:
+        self._node.unlink()
+
+
+@pytest.fixture
+def bus(guest: Guest, profile: str) -> Iterator[Bus]:
+    """It starts the guest: none gets a /sys while a part of the daemon's is covered."""
+    guest.power("start")
+    assert guest.server.process is not None
+    pid = guest.server.process.pid
+    with ExitStack() as undo:
+        if not Path("/dev/bus").exists():
+            Path("/dev/bus").mkdir()
+            undo.callback(Path("/dev/bus").rmdir)
+        for folder in ("/sys/bus", "/dev/bus"):
+            run("nsenter", f"--target={pid}", "--mount", "mount", "-t", "tmpfs", "none", folder)
+            undo.callback(run, "nsenter", f"--target={pid}", "--mount", "umount", "--lazy", folder)
+        yield Bus(Path(f"/proc/{pid}/root"))
+
+
+def test_a_rule_does_not_come_back_for_another_usb_device(guest: Guest, profile: str, bus: Bus) -> None:
+    """The disk that cannot be unmounted keeps the first one among the parts of the container."""
+    bus.push_in("1a2b")
+    guest.plug(stick={"type": "usb", "vendorid": "1a2b"})
+    assert guest.run("mv /srv/shared /srv/kept && touch /srv/shared && : </dev/bus/usb/001/005") == (0, "")
+    assert guest.server.lxc("profile", "device", "remove", profile, "files", check=False).returncode
+    bus.pull_out()
+    within(10, "the device is closed", lambda: guest.run(": </dev/bus/usb/001/005")[0] != 0)
+    bus.push_in("ffff")
+    keeps_answering(guest)
+    assert guest.run(": </dev/bus/usb/001/005")[0] != 0
