@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import signal
 import stat
 import tempfile
 from collections.abc import Iterator
@@ -163,3 +164,20 @@ def test_a_rule_does_not_come_back_for_another_usb_device(guest: Guest, profile:
     bus.push_in("ffff")
     keeps_answering(guest)
     assert guest.run(": </dev/bus/usb/001/005")[0] != 0
+
+
+def test_a_device_that_left_while_liblxc_was_held_up_is_closed_afterwards(guest: Guest, node: Path) -> None:
+    """A client of the console can hold it up, and so can any account of the host."""
+    guest.plug(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"})
+    guest.power("start")
+    init = guest.server.get(f"{guest.url}/state")["pid"]
+    monitor = int(Path(f"/proc/{init}/stat").read_text().rpartition(")")[2].split()[1])
+    failures = guest.server.output().count("liblxc has not answered")
+    os.kill(monitor, signal.SIGSTOP)
+    try:
+        node.unlink()
+        within(60, "two tries", lambda: guest.server.output().count("liblxc has not answered") >= failures + 2)
+        keeps_answering(guest)  # The last try has ended.
+    finally:
+        os.kill(monitor, signal.SIGCONT)
+    within(15, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)

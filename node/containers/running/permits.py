@@ -3,11 +3,19 @@
 Owns which ones are in force: those of devices that the documents want, and that have not left the host, whose next
 device gets the same numbers. Refuses to mount, and to wait for `Live.lock`: root inside can hold up both."""
 
+import structlog
+import trio
+
 from lxdnode.drivers.devices import unix
+from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.runtime import configure
 from lxdnode.drivers.runtime.configure import Access
 from lxdnode.drivers.runtime.containers import Runtime
 from lxdnode.node.containers.running.live import Live
+
+logger = structlog.get_logger(__name__)
+_PAUSE = 5.0
+"""Seconds before liblxc is asked again."""
 
 
 async def settle(runtime: Runtime, live: Live) -> None:
@@ -20,6 +28,16 @@ async def settle(runtime: Runtime, live: Live) -> None:
             if configure.has_device_rules(runtime.layout) and not configure.is_for_all(rule):
                 await runtime.set_group(live.running.name, "devices.allow" if rule in wanted else "devices.deny", rule)
             live.permitted ^= {rule}
+
+
+async def insist(runtime: Runtime, live: Live) -> None:
+    """As `settle`, until it is done or the container has ended: nothing tells twice that a device has left."""
+    while True:
+        try:
+            return await settle(runtime, live)
+        except DriverError as error:
+            logger.warning("rules for devices not set", container=live.running.name, error=str(error), retry_in=_PAUSE)
+        await trio.sleep(_PAUSE)
 
 
 def _wanted(live: Live) -> set[str]:

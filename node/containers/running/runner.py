@@ -216,7 +216,7 @@ class Runner(LiveContainers):
 
     async def _settle(self, id: str) -> None:
         if live := self._live.get(id):
-            await permits.settle(self.runtime, live)
+            await permits.insist(self.runtime, live)
 
     @asynccontextmanager
     async def alone(self, id: str) -> AsyncIterator[None]:
