@@ -3,6 +3,7 @@
 Owns the inotify descriptor; refuses to read what a file says."""
 
 import ctypes
+import errno
 import os
 from collections.abc import Iterable
 from contextlib import suppress
@@ -29,10 +30,17 @@ class Watch:
 
     def add(self, paths: Iterable[Path]) -> None:
         """Watches, for each path, the nearest directory above it that exists."""
-        mask = _CREATE | _DELETE | _MOVED | _SELF | _ONLY_DIRECTORIES
         for path in paths:
-            found = (_libc.inotify_add_watch(self._descriptor, os.fsencode(parent), mask) for parent in path.parents)
-            self._is_blind |= all(number < 0 for number in found)
+            self._is_blind |= not self._add_above(path)
+
+    def _add_above(self, path: Path) -> bool:
+        mask = _CREATE | _DELETE | _MOVED | _SELF | _ONLY_DIRECTORIES
+        for parent in path.parents:
+            if _libc.inotify_add_watch(self._descriptor, os.fsencode(parent), mask) >= 0:
+                return True
+            if ctypes.get_errno() not in (errno.ENOENT, errno.ENOTDIR):  # It is there: none above tells of its names.
+                break
+        return False
 
     async def wait(self) -> None:
         """Returns when something has happened; what, the caller looks for himself."""
