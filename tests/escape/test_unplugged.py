@@ -181,3 +181,13 @@ def test_a_device_that_left_while_liblxc_was_held_up_is_closed_afterwards(guest:
     finally:
         os.kill(monitor, signal.SIGCONT)
     within(15, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)
+
+
+def test_a_device_is_closed_when_it_leaves_and_a_link_to_it_stays(guest: Guest, node: Path, outside: Outside) -> None:
+    (link := outside.path / "link").symlink_to(node)
+    guest.plug(stick={"type": "unix-char", "source": str(link), "path": "/dev/stick", "required": "false"})
+    guest.power("start")
+    assert guest.run("touch /kept && mount --bind /dev/stick /kept && : </kept") == (0, "")
+    keeps_answering(guest)  # What follows a start looks at the devices, too.
+    node.unlink()
+    within(10, "the device is closed", lambda: guest.run(": </kept")[0] != 0)

@@ -13,7 +13,7 @@ async def test_a_container_that_stalls_holds_up_no_other_and_misses_nothing(
     tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     device = {"type": "unix-char", "source": str(tmp_path / "stick"), "required": "false"}
-    live: Any = {id: SimpleNamespace(wanted={"stick": device}) for id in ("stalls", "other")}
+    live: Any = {id: SimpleNamespace(wanted={"stick": device}, plugged={}) for id in ("stalls", "other")}
     goes_on = trio.Event()
     tell, applied = trio.open_memory_channel[str](10)
 

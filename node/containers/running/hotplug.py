@@ -3,6 +3,7 @@
 Owns noticing that; refuses to plug devices (`plugging.py` does, by comparing with what is there), to start lxcfs, and
 to know its files (`drivers/runtime/lxcfs.py` does)."""
 
+import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import product
 from pathlib import Path
@@ -14,9 +15,8 @@ from lxdnode.drivers.devices.registry import DEVICE_TYPES, LXCFS
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.inotify import Watch
 from lxdnode.drivers.runtime import lxcfs, mounts
-from lxdnode.drivers.runtime.configure import Mount
+from lxdnode.drivers.runtime.configure import Access, Mount
 from lxdnode.drivers.runtime.spawning import Spawner
-from lxdnode.node.containers.records import Devices
 from lxdnode.node.containers.running.live import Live, Paths, Plugged, save_plugged
 from lxdnode.node.errors import NodeError
 from lxdnode.node.wire.waiting import unless
@@ -55,7 +55,7 @@ class Hotplug:
             while True:
                 self._changed = trio.Event()
                 with Watch() as watch:
-                    wanted = {id: _watched(live.wanted, self._pools) for id, live in self._live.items()}
+                    wanted = {id: _watched(live, self._pools) for id, live in self._live.items()}
                     watch.add(path for paths in wanted.values() for path in paths)
                     for due in product(self._works, (id for id, paths in wanted.items() if paths)):
                         if due not in self._due:
@@ -78,8 +78,12 @@ class Hotplug:
             logger.error("device not plugged", container=id, exc_info=error)
 
 
-def _watched(devices: Devices, pools: Path) -> list[Path]:
-    return [path for entry in devices.values() for path in DEVICE_TYPES[entry["type"]].watched(entry, pools)]
+def _watched(live: Live, pools: Path) -> set[Path]:
+    """The nodes that a container wants or still has, and where those of them lead that are links."""
+    paths = {path for entry in live.wanted.values() for path in DEVICE_TYPES[entry["type"]].watched(entry, pools)}
+    parts = (part for one in live.plugged.values() for part in one.parts)
+    paths |= {Path(part.source) for part in parts if isinstance(part, Access) and part.source}
+    return paths | {Path(os.path.realpath(path)) for path in paths}
 
 
 class Lxcfs:
