@@ -18,17 +18,23 @@ from lxdnode.node.wire.fingerprint import fingerprint_of_pem
 
 class Neighbour(msgspec.Struct):
     """A member as a server must know it before it has the documents. `proves`: see `Member.proves_itself`; the first
-    release does not say it."""
+    release does not say it. The key of `next_fingerprint` may be in use for long before its last step is recorded."""
 
     number: int
     address: str
     fingerprint: str
     proves: bool = False
+    next_fingerprint: str = ""
+
+    @property
+    def keys(self) -> set[str]:
+        """The fingerprints of its own keys."""
+        return {self.fingerprint, self.next_fingerprint} - {""}
 
     def pins(self, shown: str) -> set[str]:
         """The fingerprints by which it is known when it is dialled. `shown`: the cluster's certificate (PEM), or
         ""."""
-        return {self.fingerprint} if self.proves or not shown else {self.fingerprint, fingerprint_of_pem(shown)}
+        return self.keys if self.proves or not shown else {*self.keys, fingerprint_of_pem(shown)}
 
 
 class Accepted(msgspec.Struct):
@@ -44,7 +50,9 @@ class Accepted(msgspec.Struct):
 
 def neighbours(members: list[Member]) -> list[Neighbour]:
     """The members as a joining server dials and trusts them."""
-    return [Neighbour(one.number, one.address, one.fingerprint, one.proves_itself) for one in members]
+    return [
+        Neighbour(one.number, one.address, one.fingerprint, one.proves_itself, one.next_fingerprint) for one in members
+    ]
 
 
 def reach(view: View, told: Iterable[Neighbour], shown: str, number: int) -> tuple[str, set[str]]:

@@ -95,7 +95,7 @@ class Join:
     def number_of(self, fingerprint: str) -> int:
         """The number of the member that owns a key; 0 for any other."""
         known = self._accepted.members if self._accepted else []
-        return next((one.number for one in known if one.fingerprint == fingerprint), 0)
+        return next((one.number for one in known if fingerprint in one.keys), 0)
 
     async def serve_raft(self, stream: trio.abc.Stream, number: int, key: str) -> None:
         """Takes a stream of a member of the cluster, once the log that it feeds exists."""

@@ -1,6 +1,8 @@
 """A server that joins with a key which others have: whoever of them is removed could pose as it."""
 
+import shutil
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -89,3 +91,48 @@ def test_a_removal_by_force_tells_of_a_certificate_that_it_cannot_replace(direct
         assert b"Replace both" in two[1].command("cluster", "remove", "--force", "m2").stdout
     finally:
         two.stop()
+
+
+_NO_LAST_STEP = """
+from lxdnode.node import cli
+from lxdnode.node.cluster import join
+from lxdnode.node.errors import Unavailable
+from lxdnode.node.members import rules
+take_key = rules.take_key
+def without_quorum(draft, number, own):
+    if len(rules.members(draft)) > 1 and own.fingerprint == rules.find_member(draft, number).next_fingerprint:
+        raise Unavailable("No quorum")
+    take_key(draft, number, own)
+rules.take_key, join.CATCH_UP = without_quorum, 10
+cli.main()
+"""
+
+
+@pytest.fixture
+def half_changed(directory: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    """Two members and a server. The leader uses a key that its document has only as the one to come."""
+    made, pair = Cluster(directory / request.node.name[-8:], 3, PREFIX + "j"), keypair.make()
+    for member in made.members:
+        member.program = [sys.executable, "-c", _NO_LAST_STEP]
+    try:
+        made.start()[1].found(storage_pools=[POOL])
+        made.join(made[2])
+        body = {"certificate": pair.certificate, "key": pair.key}
+        assert made[1].request("PUT", "/internal/certificate", body)[0] == 503
+        assert keypair.load(made[1].directory, "server") == pair
+        yield made
+    finally:
+        made.stop()
+
+
+def test_a_leader_that_has_not_recorded_its_new_key_is_joined(half_changed: Cluster) -> None:
+    half_changed.join(half_changed[3])
+
+
+def test_a_leader_that_has_not_recorded_its_new_key_gives_a_lost_store(half_changed: Cluster) -> None:
+    lost = half_changed[2]
+    lost.post("/1.0/profiles", {"name": "marker"})
+    lost.kill()
+    shutil.rmtree(lost.directory / "raft")
+    lost.start().wait_ready(15)
+    assert lost.get("/1.0/profiles/marker")
