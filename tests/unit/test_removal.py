@@ -70,6 +70,7 @@ async def test_a_late_take_back_leaves_the_removal_by_another_member_alone(
 async def test_a_removal_ends_with_the_member_that_has_begun_it(tmp_path: Path, nursery: trio.Nursery) -> None:
     cluster = Cluster(tmp_path, nursery)
     await cluster.found(3)
+    await cluster.logs[1].caught_up()
     draft = Draft(cluster.logs[1].state)
     rules.begin_removal(draft, 3, remover=2)
     rules.remove(draft, Member(number=2))
