@@ -146,6 +146,8 @@ class Driver(ABC):
         self.config = dict(config)
         self.mount_point = state / POOLS / pool
         self._state = state
+        self._listing = trio.CapacityLimiter(1)
+        """The thread of `found`, which may wait for long and is asked again and again: none of those that all share."""
 
     @property
     @abstractmethod
@@ -159,8 +161,9 @@ class Driver(ABC):
 
     async def found(self) -> list[Volume]:
         """The volumes that have a path here, but those of images."""
-        own = trio.CapacityLimiter(1)  # It may wait for long, and is asked again and again: not in the threads of all.
-        return await trio.to_thread.run_sync(lambda: list(self._listed()), limiter=own, abandon_on_cancel=True)
+        return await trio.to_thread.run_sync(
+            lambda: list(self._listed()), limiter=self._listing, abandon_on_cancel=True
+        )
 
     def _listed(self) -> Iterator[Volume]:
         for kind in (Kind.CONTAINER, Kind.CUSTOM, Kind.SNAPSHOT, Kind.CUSTOM_SNAPSHOT):
