@@ -32,7 +32,8 @@ Target = Literal["stop", "reboot"]
 _KILL_LIMIT, _KILL_PATIENCE = 30.0, 2.0
 _ASK_AGAIN = 2.0
 _FREEZE_LIMIT = 10.0
-_RULE_LIMIT = 10
+_RULE_LIMIT, _RULE_GRACE = 10, 5
+"""Seconds until who sets a rule ends itself, and that we wait longer: it must set none when we have gone on."""
 _PACE = 1.0
 """Seconds between two starts of a container that reboots: its limits do not count what a start takes of the host."""
 _AT_ONCE = 40
@@ -225,11 +226,16 @@ class Runtime:
     async def set_group(self, name: str, file: str, value: str) -> None:
         """Changes what only liblxc can on both versions: the rules of the control group for devices (`devices.allow`).
         DriverError, also when the monitor does not answer: who waits for it keeps others from ending the container."""
-        with trio.move_on_after(_RULE_LIMIT):
-            await self.spawner.ask(
-                "group", path=str(self.directory), name=name, file=file, value=value, seconds=_RULE_LIMIT + 1
-            )
-            return
+        late = trio.current_time() + _RULE_LIMIT
+        with trio.move_on_at(late + _RULE_GRACE):
+            try:
+                await self.spawner.ask(
+                    "group", path=str(self.directory), name=name, file=file, value=value, seconds=_RULE_LIMIT
+                )
+                return
+            except DriverError:
+                if trio.current_time() < late:
+                    raise
         raise DriverError(f"The devices of {name} cannot be changed: liblxc has not answered in {_RULE_LIMIT} seconds")
 
     def _prepare(self, configuration: Configuration, file: Path) -> None:

@@ -341,7 +341,7 @@ def _let_go(master: int) -> None:
 
 def _group(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
     """Writes a file of a running container's control group, or what stands for it in version 2."""
-    signal.alarm(request["seconds"])  # Nobody waits any more then, and the rule may be unwanted.
+    signal.alarm(request["seconds"])  # The rule may be unwanted by then.
     if not _container(request).set_cgroup_item(request["file"], request["value"]):
         answer("error", f"liblxc did not set {request['file']} to {request['value']}")
     else:

@@ -6,7 +6,7 @@ import signal
 import stat
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -166,20 +166,26 @@ def test_a_rule_does_not_come_back_for_another_usb_device(guest: Guest, profile:
     assert guest.run(": </dev/bus/usb/001/005")[0] != 0
 
 
+@contextmanager
+def liblxc_held_up(guest: Guest) -> Iterator[None]:
+    init = guest.server.get(f"{guest.url}/state")["pid"]
+    monitor = int(Path(f"/proc/{init}/stat").read_text().rpartition(")")[2].split()[1])
+    os.kill(monitor, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(monitor, signal.SIGCONT)
+
+
 def test_a_device_that_left_while_liblxc_was_held_up_is_closed_afterwards(guest: Guest, node: Path) -> None:
     """A client of the console can hold it up, and so can any account of the host."""
     guest.plug(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"})
     guest.power("start")
-    init = guest.server.get(f"{guest.url}/state")["pid"]
-    monitor = int(Path(f"/proc/{init}/stat").read_text().rpartition(")")[2].split()[1])
     failures = guest.server.output().count("liblxc has not answered")
-    os.kill(monitor, signal.SIGSTOP)
-    try:
+    with liblxc_held_up(guest):
         node.unlink()
         within(60, "two tries", lambda: guest.server.output().count("liblxc has not answered") >= failures + 2)
         keeps_answering(guest)  # The last try has ended.
-    finally:
-        os.kill(monitor, signal.SIGCONT)
     within(15, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)
 
 
@@ -191,3 +197,16 @@ def test_a_device_is_closed_when_it_leaves_and_a_link_to_it_stays(guest: Guest, 
     keeps_answering(guest)  # What follows a start looks at the devices, too.
     node.unlink()
     within(10, "the device is closed", lambda: guest.run(": </kept")[0] != 0)
+
+
+def test_a_device_that_was_refused_while_liblxc_was_held_up_stays_closed(guest: Guest, node: Path) -> None:
+    """liblxc set the rule a moment after the daemon had given up, and nobody knew of it."""
+    stick = {"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"}
+    guest.plug(stick=stick)
+    guest.power("start")
+    assert guest.run("touch /kept && mount --bind /dev/stick /kept && : </kept") == (0, "")
+    guest.server.lxc("config", "device", "remove", guest.name, "stick")
+    with liblxc_held_up(guest), pytest.raises(ApiError, match="liblxc has not answered"):
+        guest.plug(stick=stick)
+    keeps_answering(guest)
+    assert guest.run(": </kept")[0] != 0

@@ -181,7 +181,8 @@ class Live:
     its expanded devices; `plugged`: those that are in it. `lock` is held by who changes these.
 
     `leaving`: the names of those that are to go. `permitted`: the rules for device nodes that are in force, changed
-    under `ruling` (`permits.py`).
+    under `ruling` (`permits.py`). `doubted`: those about which liblxc was asked and has not answered.
+    `is_insisted_on`: a task sees to them.
 
     `pausing`: it stands still for a moment, for who copies its files. `held`: it has come with its processes, which
     stand still until it is known that they stay; this reports them then.
@@ -200,6 +201,8 @@ class Live:
         self.plugged = plugged
         self.leaving: set[str] = set()
         self.permitted = {part.rule for one in plugged.values() for part in one.parts if isinstance(part, Access)}
+        self.doubted: set[str] = set()
+        self.is_insisted_on = False
         self.ruling = trio.Lock()
         self.network: int | None = None
         self.lock = trio.Lock()

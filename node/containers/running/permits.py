@@ -18,23 +18,42 @@ _PAUSE = 5.0
 """Seconds before liblxc is asked again."""
 
 
-async def settle(runtime: Runtime, live: Live) -> None:
-    """Takes back the rules that a container is not to have, and gives it those that it lacks. DriverError."""
-    if live.permitted == _wanted(live) and not live.ruling.locked():
+async def settle(runtime: Runtime, live: Live, nursery: trio.Nursery) -> None:
+    """Takes back the rules that a container is not to have, and gives it those that it lacks. DriverError: liblxc may
+    have done it all the same, so a task in `nursery` insists on what is wanted from then on."""
+    try:
+        await _set(runtime, live, set())
+    except DriverError:
+        if not live.is_insisted_on:
+            live.is_insisted_on = True
+            nursery.start_soon(_insist_later, runtime, live)
+        raise
+
+
+async def _insist_later(runtime: Runtime, live: Live) -> None:
+    await insist(runtime, live)
+    live.is_insisted_on = False
+
+
+async def _set(runtime: Runtime, live: Live, again: set[str]) -> None:
+    """`again`: rules that are given or taken back whatever is noted of them."""
+    if live.permitted == _wanted(live) and not again and not live.ruling.locked():
         return
     async with live.ruling:
-        while live.running.alive and live.permitted != (wanted := _wanted(live)):
-            rule = min(live.permitted - wanted or wanted - live.permitted)
+        while live.running.alive and (due := (live.permitted ^ (wanted := _wanted(live))) | again):
+            rule = min(due - wanted or due)
+            live.doubted.add(rule)
             if configure.has_device_rules(runtime.layout) and not configure.is_for_all(rule):
                 await runtime.set_group(live.running.name, "devices.allow" if rule in wanted else "devices.deny", rule)
-            live.permitted ^= {rule}
+            live.doubted.remove(rule)
+            (live.permitted.add if rule in wanted else live.permitted.discard)(rule)
 
 
 async def insist(runtime: Runtime, live: Live) -> None:
     """As `settle`, until it is done or the container has ended: nothing tells twice that a device has left."""
     while True:
         try:
-            return await settle(runtime, live)
+            return await _set(runtime, live, live.doubted)
         except DriverError as error:
             logger.warning("rules for devices not set", container=live.running.name, error=str(error), retry_in=_PAUSE)
         await trio.sleep(_PAUSE)

@@ -111,7 +111,7 @@ class Plugging:
         DriverError."""
         plugged = ((name, one) for name, one in live.plugged.items() if name not in RESERVED)
         live.leaving = {name for name, one in plugged if not _stays(one, found.devices.get(name, {}))}
-        await permits.settle(self._runtime, live)
+        await permits.settle(self._runtime, live, self._nursery)
 
     async def end(self, live: Live) -> None:
         """Takes back what was in a container that has ended. An interface with a name of its own goes at once: the
@@ -190,7 +190,7 @@ class Plugging:
     async def _take_out(self, found: Expanded, live: Live, name: str) -> None:
         """Removes what there is of a device."""
         live.leaving.add(name)
-        await permits.settle(self._runtime, live)
+        await permits.settle(self._runtime, live, self._nursery)
         for part in reversed(live.plugged[name].parts):
             await self._remove(live, name, part)
         await trio.to_thread.run_sync(leftovers.remove, self._paths(found).devices, name)
@@ -214,7 +214,7 @@ class Plugging:
         for part in [part for part in plugged.parts if part not in parts]:
             await self._remove(live, plug.name, part)
             plugged.parts.remove(part)
-        await permits.settle(self._runtime, live)
+        await permits.settle(self._runtime, live, self._nursery)
         try:
             for part in [part for part in parts if part not in plugged.parts]:
                 self._note(found, live, plug.name, Plugged({}, [*plugged.parts, part]))
@@ -251,7 +251,7 @@ class Plugging:
             elif isinstance(part, Forward):
                 await self._forward(live, name, part)
             else:
-                await permits.settle(self._runtime, live)
+                await permits.settle(self._runtime, live, self._nursery)
 
     async def _remove(self, live: Live, name: str, part: Part) -> None:
         pid = live.running.init.pid
