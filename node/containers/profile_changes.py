@@ -44,6 +44,8 @@ class ProfileChanges:
         self._data = data
         self._in_force: dict[str, Profile] = {}
         """The profiles as they were last applied here: who asks for a change and the reconciler both bring it."""
+        self._begun: set[str] = set()
+        """Those of which a later change may be in some containers: it has failed in another, or was cut short."""
 
     def reconciler(self) -> Reconciler:
         """Brings changes that other members made, or that were made while no daemon was here."""
@@ -92,7 +94,9 @@ class ProfileChanges:
     async def _apply(self, profile: str, check: bool) -> None:
         view = self._node.store.view()
         record, failed = view.get(PROFILES, profile), []
-        is_new = record is None or self._in_force.get(profile) != record
+        is_new = record is None or profile in self._begun or self._in_force.get(profile) != record
+        if is_new:
+            self._begun.add(profile)
         size = _root_size(record)
         is_resized = size != (self._node.notes.get(_SIZES, profile, _Size) or _Size()).size
         for id, container in containers_with(view, profile):
@@ -112,6 +116,7 @@ class ProfileChanges:
             raise NodeError("\n".join(failed))
         if is_resized:
             self._note(profile, size)
+        self._begun.discard(profile)
         if record is None:
             self._in_force.pop(profile, None)
         else:

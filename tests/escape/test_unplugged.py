@@ -210,3 +210,21 @@ def test_a_device_that_was_refused_while_liblxc_was_held_up_stays_closed(guest: 
         guest.plug(stick=stick)
     keeps_answering(guest)
     assert guest.run(": </kept")[0] != 0
+
+
+def test_a_device_goes_when_a_change_of_a_profile_that_has_failed_is_taken_back(
+    guest: Guest, profile: str, node: Path, fingerprint: str
+) -> None:
+    """Root in another container has it fail. The profile counted as in force again, and nothing was done."""
+    other = Guest(guest.server, "other")
+    guest.power("start")
+    guest.server.lxc("launch", fingerprint, other.name, "--profile", "default", "--profile", profile)
+    try:
+        assert other.run("touch /dev/bus") == (0, "")
+        stick = ("stick", "unix-char", f"source={node}", "path=/dev/bus/stick")
+        assert guest.server.lxc("profile", "device", "add", profile, *stick, check=False).returncode
+        assert guest.run(": </dev/bus/stick") == (0, "")
+        guest.server.lxc("profile", "device", "remove", profile, "stick")
+        within(10, "the device is closed", lambda: guest.run(": </dev/bus/stick")[0] != 0)
+    finally:
+        guest.server.lxc("delete", "--force", other.name)
