@@ -88,6 +88,9 @@ class ProfileChanges:
         """Applies a profile as it is now to the containers here that use it; `check`: looks as well at what each of
         them takes up at its next start only. NodeError with a line for each failure."""
         await self._runner.found.wait()  # What was changed while no daemon was here concerns what runs.
+        for id, container in containers_with(self._node.store.view(), profile):
+            if container.member == self._node.member:
+                self._runner.close_unwanted(id)
         async with self._node.locks.hold(f"profile:{profile}", "apply"):
             await self._apply(profile, check)
 

@@ -275,3 +275,15 @@ def test_colons_in_a_mount_point_give_no_mount_a_name(guest: Guest, runs: Counte
     assert guest.run(f"umount /dev/fuse; rm -f /dev/fuse; {made} && echo own > {named}/file")[0] == 0
     rest(runs)
     assert guest.run(f"cat {named}/file") == (0, "own\n")
+
+
+def test_a_device_that_was_taken_while_the_processes_rested_is_closed(guest: Guest, runs: Counter) -> None:
+    """CRIU has written down the rules of then. Root inside has another node with the numbers."""
+    bring(guest, "node", LOOPS)
+    guest.plug(loops={"type": "unix-char", "source": "/dev/loop-control", "path": "/dev/loops"})
+    assert guest.run("umount /dev/loops") == (0, "")
+    assert "Operation not permitted" not in guest.run(": < /node")[1]
+    runs.change("stop", stateful=True)
+    guest.server.lxc("config", "device", "remove", guest.name, "loops")
+    runs.change("start", stateful=True)
+    assert "Operation not permitted" in guest.run(": < /node")[1]

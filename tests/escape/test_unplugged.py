@@ -228,3 +228,14 @@ def test_a_device_goes_when_a_change_of_a_profile_that_has_failed_is_taken_back(
         within(10, "the device is closed", lambda: guest.run(": </dev/bus/stick")[0] != 0)
     finally:
         guest.server.lxc("delete", "--force", other.name)
+
+
+def test_files_that_never_answer_keep_no_node_of_a_profile(guest: Guest, profile: str, node: Path, fuse: None) -> None:
+    """The change before it waits for them, and the client is answered all the same."""
+    guest.server.lxc("profile", "device", "add", profile, "stick", "unix-char", f"source={node}", "path=/dev/stick")
+    guest.power("start")
+    assert guest.run("touch /kept && mount --bind /dev/stick /kept && : </kept") == (0, "")
+    with deaf_files(guest, mounts(guest), "/srv"):
+        guest.server.lxc("profile", "device", "remove", profile, "files")
+        guest.server.lxc("profile", "device", "remove", profile, "stick")
+        assert guest.run(": </kept")[0] != 0

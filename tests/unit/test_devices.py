@@ -16,8 +16,7 @@ from lxdnode.drivers.host import limits
 from lxdnode.drivers.host.cgroup import Layout, Setting
 from lxdnode.drivers.host.limits import Rates
 from lxdnode.drivers.runtime.configure import Access, Mount, Nic
-from lxdnode.node.containers.running import plugging
-from lxdnode.node.containers.running.live import Plugged, load_plugged, save_plugged
+from lxdnode.node.containers.running.plugged import Plugged, load_plugged, save_plugged
 
 V1 = Layout({"blkio": Path("/sys/fs/cgroup/blkio"), "net_prio": Path("/sys/fs/cgroup/net_prio")}, None, frozenset())
 V2 = Layout({}, Path("/sys/fs/cgroup"), frozenset({"io"}))
@@ -88,8 +87,8 @@ def plug(**entry: str) -> Plug:
     ],
 )
 def test_only_a_change_in_place_leaves_a_device_plugged(old: dict[str, str], new: dict[str, str], stays: bool) -> None:
-    assert plugging._stays(Plugged(old, []), new) is stays
-    assert plugging._stays(Plugged(old, []), {}) is False
+    assert Plugged(old, []).stays(new) is stays
+    assert Plugged(old, []).stays({}) is False
 
 
 def test_what_is_plugged_survives_its_note(tmp_path: Path) -> None:

@@ -13,7 +13,10 @@ async def test_a_container_that_stalls_holds_up_no_other_and_misses_nothing(
     tmp_path: Path, nursery: trio.Nursery
 ) -> None:
     device = {"type": "unix-char", "source": str(tmp_path / "stick"), "required": "false"}
-    live: Any = {id: SimpleNamespace(wanted={"stick": device}, plugged={}) for id in ("stalls", "other")}
+    permits = SimpleNamespace(look_again=lambda: None)
+    live: Any = {
+        id: SimpleNamespace(wanted={"stick": device}, plugged={}, permits=permits) for id in ("stalls", "other")
+    }
     goes_on = trio.Event()
     tell, applied = trio.open_memory_channel[str](10)
 
@@ -22,7 +25,7 @@ async def test_a_container_that_stalls_holds_up_no_other_and_misses_nothing(
         if id == "stalls":
             await goes_on.wait()
 
-    nursery.start_soon(Hotplug(live, [apply], tmp_path / "pools").run)
+    nursery.start_soon(Hotplug(live, apply, tmp_path / "pools").run)
     with trio.fail_after(10):
         assert {await applied.receive(), await applied.receive()} == {"stalls", "other"}
         (tmp_path / "stick").mkdir()

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from lxdnode.drivers.devices.registry import LXCFS
 from lxdnode.drivers.runtime.configure import Mount
 from lxdnode.node.containers.running.hotplug import Lxcfs
-from lxdnode.node.containers.running.live import Plugged
+from lxdnode.node.containers.running.plugged import Plugged
 
 
 async def test_a_container_that_takes_none_is_tried_ever_less_often(tmp_path: Path, autojump_clock: MockClock) -> None:

@@ -5,12 +5,13 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.runtime import configure
 from lxdnode.drivers.runtime.configure import Access
-from lxdnode.node.containers.running import permits
-from lxdnode.node.containers.running.live import Live, Plugged
+from lxdnode.node.containers.running.permits import Permits
+from lxdnode.node.containers.running.plugged import Plugged
 
 RULE = "c 10:237 rwm"
 
@@ -32,16 +33,20 @@ class Liblxc:
 
 
 @pytest.mark.parametrize("had", [False, True])
-async def test_a_change_without_an_answer_is_undone(monkeypatch: pytest.MonkeyPatch, had: bool) -> None:
+async def test_a_change_without_an_answer_is_undone(
+    monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery, had: bool
+) -> None:
     monkeypatch.setattr(configure, "has_device_rules", lambda layout: True)
-    stick = {"stick": Plugged({}, [Access(RULE)])}
-    before, after = (stick, {}) if had else ({}, stick)
-    anything: Any = SimpleNamespace(name="c1", alive=True, config={}, devices={})
+    stick = Plugged({"type": "unix-char"}, [Access(RULE)])
+    before, after = ({"stick": stick.entry}, {}) if had else ({}, {"stick": stick.entry})
+    running: Any = SimpleNamespace(name="c1", alive=True)
     runtime: Any = Liblxc({RULE} if had else set())
-    live = Live(anything, anything, before, None)
-    async with trio.open_nursery() as nursery:
-        live.plugged = after
-        with pytest.raises(DriverError):
-            await permits.settle(runtime, live, nursery)
-        live.plugged = before
+    permits = Permits(running, plugged := {"stick": stick} if had else {})
+    plugged["stick"] = stick
+    permits.want(after)
+    with pytest.raises(DriverError):
+        await permits.settle(runtime)
+    permits.want(before)
+    nursery.start_soon(permits.keep, runtime)
+    await trio.testing.wait_all_tasks_blocked()
     assert runtime.rules == ({RULE} if had else set())

@@ -4,8 +4,7 @@ Owns noticing that; refuses to plug devices (`plugging.py` does, by comparing wi
 to know its files (`drivers/runtime/lxcfs.py` does)."""
 
 import os
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from itertools import product
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 import structlog
@@ -17,7 +16,8 @@ from lxdnode.drivers.host.inotify import Watch
 from lxdnode.drivers.runtime import lxcfs, mounts
 from lxdnode.drivers.runtime.configure import Access, Mount
 from lxdnode.drivers.runtime.spawning import Spawner
-from lxdnode.node.containers.running.live import Live, Paths, Plugged, save_plugged
+from lxdnode.node.containers.running.live import Live, Paths
+from lxdnode.node.containers.running.plugged import Plugged, save_plugged
 from lxdnode.node.errors import NodeError
 from lxdnode.node.wire.waiting import unless
 
@@ -28,20 +28,19 @@ _LONGEST_PAUSE = 3600.0
 """Seconds between two tries for a container that takes none: what is in the way there may be its root's work."""
 _PATIENCE = 5.0
 """Seconds in which lxcfs must answer."""
-Work = Callable[[str], Awaitable[None]]
 
 
 class Hotplug:
-    """Watches for the device nodes that running containers want, by id. Each of `works` brings something of one
-    of them up to date, and waits for no other. `pools`: where those are mounted."""
+    """Watches for the device nodes that running containers want, by id; `apply` brings one of them up to date.
+    `pools`: where those are mounted."""
 
-    def __init__(self, live: Mapping[str, Live], works: Sequence[Work], pools: Path) -> None:
+    def __init__(self, live: Mapping[str, Live], apply: Callable[[str], Awaitable[None]], pools: Path) -> None:
         self._pools = pools
         self._live = live
-        self._works = works
+        self._apply = apply
         self._changed = trio.Event()
-        self._due: dict[tuple[Work, str], bool] = {}
-        """The work on containers that has a task, and whether that has to look once more."""
+        self._due: dict[str, bool] = {}
+        """The containers that have a task, and whether that has to look once more."""
 
     def look_again(self) -> None:
         """Other devices are wanted now."""
@@ -57,21 +56,22 @@ class Hotplug:
                 with Watch() as watch:
                     wanted = {id: _watched(live, self._pools) for id, live in self._live.items()}
                     watch.add(path for paths in wanted.values() for path in paths)
-                    for due in product(self._works, (id for id, paths in wanted.items() if paths)):
-                        if due not in self._due:
-                            nursery.start_soon(self._follow, *due)
-                        self._due[due] = True
+                    for id in (id for id, paths in wanted.items() if paths):
+                        self._live[id].permits.look_again()
+                        if id not in self._due:
+                            nursery.start_soon(self._follow, id)
+                        self._due[id] = True
                     await unless(watch.wait, self._changed.wait)
 
-    async def _follow(self, work: Work, id: str) -> None:
-        while self._due[work, id]:
-            self._due[work, id] = False
-            await self._try(work, id)
-        del self._due[work, id]
+    async def _follow(self, id: str) -> None:
+        while self._due[id]:
+            self._due[id] = False
+            await self._bring(id)
+        del self._due[id]
 
-    async def _try(self, work: Work, id: str) -> None:
+    async def _bring(self, id: str) -> None:
         try:
-            await work(id)
+            await self._apply(id)
         except (DriverError, NodeError) as error:
             logger.warning("device not plugged", container=id, error=str(error))
         except Exception as error:  # A fault of ours: it must not end the watch for the others.

@@ -18,16 +18,17 @@ import structlog
 import trio
 
 from lxdnode.drivers.devices import leftovers
-from lxdnode.drivers.devices.device import Part
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import parcels
 from lxdnode.drivers.host.apparmor import AppArmor
 from lxdnode.drivers.host.syncing import sync_folder
-from lxdnode.drivers.runtime.configure import Access, Nic
+from lxdnode.drivers.runtime.configure import Nic
 from lxdnode.drivers.runtime.containers import Running, Target
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.node.containers import configuration
 from lxdnode.node.containers.records import FROZEN, RUNNING, STOPPED, Devices, Expanded, expand
+from lxdnode.node.containers.running.permits import Permits
+from lxdnode.node.containers.running.plugged import Plugged
 from lxdnode.node.node import Node
 from lxdnode.node.storage.storage import Storage
 
@@ -160,14 +161,6 @@ class Guest:
                 send.close()
 
 
-class Plugged(msgspec.Struct, frozen=True):
-    """A device that is in a container: its entry, and what it is there. One without an entry is being plugged: some of
-    its parts may be there."""
-
-    entry: dict[str, str]
-    parts: list[Part]
-
-
 class Applied(msgspec.Struct, frozen=True):
     """An expanded configuration and devices, as far as they are in force."""
 
@@ -179,10 +172,6 @@ class Live:
     """A container that runs. `ended` is set once everything of it has gone, with `target` saying how. `busy`: an
     operation sees to what follows its end. `applied`: its expanded configuration, as far as it is in force; `wanted`:
     its expanded devices; `plugged`: those that are in it. `lock` is held by who changes these.
-
-    `leaving`: the names of those that are to go. `permitted`: the rules for device nodes that are in force, changed
-    under `ruling` (`permits.py`). `doubted`: those about which liblxc was asked and has not answered.
-    `is_insisted_on`: a task sees to them.
 
     `pausing`: it stands still for a moment, for who copies its files. `held`: it has come with its processes, which
     stand still until it is known that they stay; this reports them then.
@@ -199,11 +188,7 @@ class Live:
         self.applied: Mapping[str, str] = found.config
         self.wanted: Devices = found.devices
         self.plugged = plugged
-        self.leaving: set[str] = set()
-        self.permitted = {part.rule for one in plugged.values() for part in one.parts if isinstance(part, Access)}
-        self.doubted: set[str] = set()
-        self.is_insisted_on = False
-        self.ruling = trio.Lock()
+        self.permits = Permits(running, plugged)
         self.network: int | None = None
         self.lock = trio.Lock()
         self.guest = Guest()
@@ -255,14 +240,6 @@ class Live:
             self.network = None
 
 
-def save_plugged(file: Path, plugged: Mapping[str, Plugged]) -> None:
-    """Notes which devices are in a container, for the daemon that finds it running. Not synced: a power cut ends the
-    container as well."""
-    temporary = file.with_name(file.name + ".new")
-    temporary.write_bytes(msgspec.json.encode(plugged, enc_hook=str))
-    temporary.rename(file)
-
-
 def save_applied(file: Path, live: Live) -> None:
     """Notes what is in force, for the daemon that finds the container running: the documents may change before that.
     Readable for root alone, since keys may hold secrets."""
@@ -278,15 +255,6 @@ def load_applied(file: Path) -> Applied | None:
         return msgspec.json.decode(file.read_bytes(), type=Applied)
     except FileNotFoundError:
         return None
-
-
-def load_plugged(file: Path) -> dict[str, Plugged]:
-    """What `save_plugged` noted; nothing when there is no note, or an empty one, which a power cut leaves."""
-    try:
-        data = file.read_bytes() or b"{}"
-    except FileNotFoundError:
-        return {}
-    return msgspec.json.decode(data, type=dict[str, Plugged], dec_hook=lambda kind, value: kind(value))
 
 
 class LiveContainers:

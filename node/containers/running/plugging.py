@@ -13,7 +13,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.config import is_false, is_true
-from lxdnode.drivers.devices import forwarding, leftovers, links, unix
+from lxdnode.drivers.devices import forwarding, leftovers, links
 from lxdnode.drivers.devices.device import Part, Plug
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.forwarder import Forward
@@ -25,8 +25,8 @@ from lxdnode.drivers.runtime.configure import Mount, Nic
 from lxdnode.drivers.runtime.containers import Runtime
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.containers.records import Expanded
-from lxdnode.node.containers.running import permits
-from lxdnode.node.containers.running.live import Live, Paths, Plugged, load_plugged, save_plugged
+from lxdnode.node.containers.running.live import Live, Paths
+from lxdnode.node.containers.running.plugged import Plugged, load_plugged, save_plugged
 from lxdnode.node.containers.volatile import of_device
 from lxdnode.node.errors import NotFound, words_of
 from lxdnode.node.storage.storage import Storage
@@ -90,7 +90,7 @@ class Plugging:
         wanted = {plug.name: plug for plug in self._plugs(found, has_map(live.running.init.pid))}
         try:
             for name, plugged in list(live.plugged.items()):
-                if name not in RESERVED and (name not in wanted or not _stays(plugged, wanted[name].entry)):
+                if name not in RESERVED and (name not in wanted or not plugged.stays(wanted[name].entry)):
                     await self._unplug(found, live, name)
             for name, plug in wanted.items():
                 if name not in live.plugged:
@@ -105,13 +105,6 @@ class Plugging:
             await self._bring_socket(found, live)
         finally:
             save_plugged(self._paths(found).plugged, live.plugged)
-
-    async def close_unwanted(self, found: Expanded, live: Live) -> None:
-        """Takes back the rules of the device nodes that are to go, before any work that root inside can have fail.
-        DriverError."""
-        plugged = ((name, one) for name, one in live.plugged.items() if name not in RESERVED)
-        live.leaving = {name for name, one in plugged if not _stays(one, found.devices.get(name, {}))}
-        await permits.settle(self._runtime, live, self._nursery)
 
     async def end(self, live: Live) -> None:
         """Takes back what was in a container that has ended. An interface with a name of its own goes at once: the
@@ -164,12 +157,13 @@ class Plugging:
         done: list[Part] = []
         self._note(found, live, plug.name, Plugged({}, done))
         try:
-            parts = await trio.to_thread.run_sync(_start, plug)
-            for part in parts:
-                self._note(found, live, plug.name, Plugged({}, [*done, part]))
-                await self._add(live, plug.name, part)
-                done.append(part)
-            await DEVICE_TYPES[plug.entry["type"]].set(plug, parts, True)
+            with live.permits.plugging(plug.name):
+                parts = await trio.to_thread.run_sync(_start, plug)
+                for part in parts:
+                    self._note(found, live, plug.name, Plugged({}, [*done, part]))
+                    await self._add(live, plug.name, part)
+                    done.append(part)
+                await DEVICE_TYPES[plug.entry["type"]].set(plug, parts, True)
         except DriverError:
             live.plugged[plug.name] = Plugged({}, done)
             await self._take_out(found, live, plug.name)
@@ -189,13 +183,12 @@ class Plugging:
 
     async def _take_out(self, found: Expanded, live: Live, name: str) -> None:
         """Removes what there is of a device."""
-        live.leaving.add(name)
-        await permits.settle(self._runtime, live, self._nursery)
+        await live.permits.settle(self._runtime)
         for part in reversed(live.plugged[name].parts):
             await self._remove(live, name, part)
         await trio.to_thread.run_sync(leftovers.remove, self._paths(found).devices, name)
         del live.plugged[name]
-        live.leaving.remove(name)
+        await live.permits.settle(self._runtime)  # The documents may still want it, and give its path to another.
 
     async def _change(self, live: Live, plug: Plug) -> None:
         """Changes in place what can be. DriverError: it is as it was."""
@@ -214,12 +207,13 @@ class Plugging:
         for part in [part for part in plugged.parts if part not in parts]:
             await self._remove(live, plug.name, part)
             plugged.parts.remove(part)
-        await permits.settle(self._runtime, live, self._nursery)
+        await live.permits.settle(self._runtime)
         try:
-            for part in [part for part in parts if part not in plugged.parts]:
-                self._note(found, live, plug.name, Plugged({}, [*plugged.parts, part]))
-                await self._add(live, plug.name, part)
-                plugged.parts.append(part)
+            with live.permits.plugging(plug.name):
+                for part in [part for part in parts if part not in plugged.parts]:
+                    self._note(found, live, plug.name, Plugged({}, [*plugged.parts, part]))
+                    await self._add(live, plug.name, part)
+                    plugged.parts.append(part)
         finally:
             live.plugged[plug.name] = plugged
 
@@ -251,7 +245,7 @@ class Plugging:
             elif isinstance(part, Forward):
                 await self._forward(live, name, part)
             else:
-                await permits.settle(self._runtime, live, self._nursery)
+                await live.permits.settle(self._runtime)
 
     async def _remove(self, live: Live, name: str, part: Part) -> None:
         pid = live.running.init.pid
@@ -357,14 +351,3 @@ def for_lxc(plugged: Mapping[str, Plugged]) -> list[configure.Part]:
 def _order(device: tuple[str, Mapping[str, str]]) -> tuple[str, str, str]:
     name, entry = device
     return entry["type"], entry.get("path", "") if entry["type"] == "disk" else "", name
-
-
-def _stays(plugged: Plugged, new: Mapping[str, str]) -> bool:
-    """Whether a device stays in the container with an entry, and is at most changed in place."""
-    old = plugged.entry
-    if not new or new["type"] != old.get("type"):
-        return False
-    kind = DEVICE_TYPES[new["type"]]
-    if not kind.many and any(map(unix.has_left, plugged.parts)):
-        return False
-    return all(kind.is_live(key) for key in old.keys() | new.keys() if old.get(key) != new.get(key))

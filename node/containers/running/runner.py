@@ -26,19 +26,11 @@ from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import rules, volatile
 from lxdnode.node.containers.maas.registration import Registration
 from lxdnode.node.containers.records import FROZEN, RUNNING, Expanded, expand
-from lxdnode.node.containers.running import permits, starting
+from lxdnode.node.containers.running import starting
 from lxdnode.node.containers.running.hotplug import Hotplug, Lxcfs
-from lxdnode.node.containers.running.live import (
-    Live,
-    LiveContainers,
-    Plugged,
-    listen,
-    load_applied,
-    load_plugged,
-    save_applied,
-    save_plugged,
-)
+from lxdnode.node.containers.running.live import Live, LiveContainers, listen, load_applied, save_applied
 from lxdnode.node.containers.running.owners import RootOwners, VolumeOwners
+from lxdnode.node.containers.running.plugged import Plugged, load_plugged, save_plugged
 from lxdnode.node.containers.running.plugging import Plugging, for_lxc
 from lxdnode.node.containers.running.reports import Reports
 from lxdnode.node.containers.running.resources import Resources
@@ -78,7 +70,7 @@ class Runner(LiveContainers):
         self.takeover = Takeover(node, self, self.reports, self.layout)
         self.found = trio.Event()
         self._resources = Resources(storage, self.layout, self._live, node.directory / POOLS)
-        self._hotplug = Hotplug(self._live, (self._settle, self.apply), node.directory / POOLS)
+        self._hotplug = Hotplug(self._live, self.apply, node.directory / POOLS)
         self._lxcfs = Lxcfs(node.directory, self._live)
         self._nursery: trio.Nursery
         self._early: list[Callable[[], Awaitable[None]]] = []
@@ -214,9 +206,11 @@ class Runner(LiveContainers):
         async with self.alone(id):
             await self.apply_within(id)
 
-    async def _settle(self, id: str) -> None:
+    def close_unwanted(self, id: str) -> None:
+        """Has a container lose the rules for device nodes that its documents do not give it, without waiting for
+        anything: `apply` waits for work that root inside can hold up."""
         if live := self._live.get(id):
-            await permits.insist(self.runtime, live)
+            live.permits.want(expand(self._node.store.view(), id).devices)
 
     @asynccontextmanager
     async def alone(self, id: str) -> AsyncIterator[None]:
@@ -233,7 +227,8 @@ class Runner(LiveContainers):
         await self._node.bookmark.move()  # After the look at the documents: they go on while it is written.
         if live is None or found is None or not live.running.alive:
             return
-        await self._plugging.close_unwanted(found, live)
+        self.close_unwanted(id)
+        await live.permits.settle(self.runtime)
         if found.config.get("linux.kernel_modules") != live.applied.get("linux.kernel_modules"):
             await modules.load(found.config.get("linux.kernel_modules", ""))
         await self._restrict(found, live)
@@ -277,6 +272,7 @@ class Runner(LiveContainers):
         self._live[id] = live
         self.takeover.note_running(id)
         self._hotplug.look_again()
+        self._nursery.start_soon(live.permits.keep, self.runtime)
         self._nursery.start_soon(self._serve, id, live)
         self._nursery.start_soon(self._await_end, id, live)
 
@@ -294,6 +290,7 @@ class Runner(LiveContainers):
             if live.running.alive:
                 return
         live.serving.cancel()
+        live.permits.look_again()
         await self._clean(live)
         if self._live.get(id) is live:
             del self._live[id]
