@@ -66,10 +66,11 @@ class Hotplug:
     async def _follow(self, id: str) -> None:
         while self._due[id]:
             self._due[id] = False
-            await self._bring(id)
+            await self.bring(id)
         del self._due[id]
 
-    async def _bring(self, id: str) -> None:
+    async def bring(self, id: str) -> None:
+        """Brings one up to date for nobody who waits: a failure is logged."""
         try:
             await self._apply(id)
         except (DriverError, NodeError) as error:

@@ -138,6 +138,7 @@ class Runner(LiveContainers):
                 await reach(id, self._resources.renew, live, rootfs)
                 self._resources.write_cpus(self._resources.balance({}))
             save_applied(paths.applied, live)
+        self._catch_up(found)
         self._resources.write_cpus({other: cpus for other, cpus in chosen.items() if other != id})
         if _has_state(rootfs):
             await self.checkpoints.forget(id)
@@ -147,6 +148,13 @@ class Runner(LiveContainers):
         else:
             await report()
         paths.starting.unlink(missing_ok=True)  # It may have ended already.
+
+    def _catch_up(self, started: Expanded) -> None:
+        """A change of a profile during a start has found nothing that runs. Root inside chooses when it reboots."""
+        now = expand(self._node.store.view(), started.id)
+        if (now.config, now.devices) != (started.config, started.devices):
+            self.close_unwanted(started.id)
+            self.look_after(self._hotplug.bring, started.id)
 
     async def _gather(self, id: str) -> Expanded:
         """Has what a container needs for a start in the documents and on this host. All of it may stay when the start
