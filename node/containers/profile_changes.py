@@ -16,6 +16,7 @@ from lxdnode.node.containers.data import Data
 from lxdnode.node.containers.records import Expanded, expand
 from lxdnode.node.containers.running import checks
 from lxdnode.node.containers.running.runner import Runner
+from lxdnode.node.containers.running.updates import Update
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.node import Node
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -44,8 +45,8 @@ class ProfileChanges:
         self._data = data
         self._in_force: dict[str, Profile] = {}
         """The profiles as they were last applied here: who asks for a change and the reconciler both bring it."""
-        self._begun: set[str] = set()
-        """Those of which a later change may be in some containers: it has failed in another, or was cut short."""
+        self._begun: dict[str, Profile | None] = {}
+        """Later changes that may be in some containers: they are under way, have failed in one, or were cut short."""
 
     def reconciler(self) -> Reconciler:
         """Brings changes that other members made, or that were made while no daemon was here."""
@@ -88,18 +89,23 @@ class ProfileChanges:
         """Applies a profile as it is now to the containers here that use it; `check`: looks as well at what each of
         them takes up at its next start only. NodeError with a line for each failure."""
         await self._runner.found.wait()  # What was changed while no daemon was here concerns what runs.
-        for id, container in containers_with(self._node.store.view(), profile):
-            if container.member == self._node.member:
-                self._runner.close_unwanted(id)
-        async with self._node.locks.hold(f"profile:{profile}", "apply"):
+        lock, record = f"profile:{profile}", self._node.store.view().get(PROFILES, profile)
+        if self._node.locks.holder(lock) and record and record != self._begun.get(profile):
+            self._begin(profile, record)  # The change before may wait for long.
+        async with self._node.locks.hold(lock, "apply"):
             await self._apply(profile, check)
+
+    def _begin(self, profile: str, record: Profile | None) -> dict[str, Update]:
+        """Has the containers that run follow a profile, by id. None waits for another: root can hold up its own."""
+        self._begun[profile] = record
+        ids = (id for id, _container in containers_with(self._node.store.view(), profile))
+        return {id: self._runner.update(id) for id in ids if self._runner.live(id)}
 
     async def _apply(self, profile: str, check: bool) -> None:
         view = self._node.store.view()
         record, failed = view.get(PROFILES, profile), []
         is_new = record is None or profile in self._begun or self._in_force.get(profile) != record
-        if is_new:
-            self._begun.add(profile)
+        updates = self._begin(profile, record) if is_new else {}
         size = _root_size(record)
         is_resized = size != (self._node.notes.get(_SIZES, profile, _Size) or _Size()).size
         for id, container in containers_with(view, profile):
@@ -110,7 +116,7 @@ class ProfileChanges:
                     rules.check_with_profiles(view, id, self._runner.host)
                     await checks.check_next_start(self._node, self._runner, id)
                 if is_new:
-                    await self._apply_to(expand(view, id), self._in_force.get(profile))
+                    await self._apply_to(expand(view, id), self._in_force.get(profile), updates.get(id))
                 if is_resized:
                     await self._data.limit(expand(view, id))
             except (DriverError, NodeError) as error:
@@ -119,15 +125,16 @@ class ProfileChanges:
             raise NodeError("\n".join(failed))
         if is_resized:
             self._note(profile, size)
-        self._begun.discard(profile)
+        if self._begun.get(profile) == record:
+            self._begun.pop(profile, None)
         if record is None:
             self._in_force.pop(profile, None)
         else:
             self._in_force[profile] = record
 
-    async def _apply_to(self, found: Expanded, old: Profile | None) -> None:
+    async def _apply_to(self, found: Expanded, old: Profile | None, update: Update | None) -> None:
         """Brings a container that runs, and MAAS, to what a profile of it says now; `old`: as it was in force."""
-        await self._runner.apply(found.id)
+        await (update.wait() if update else self._runner.apply(found.id))
         self._runner.maas.follow(found, replace(found, devices=old.devices if old else {}))
 
     def _note(self, profile: str, size: str) -> None:

@@ -4,7 +4,7 @@ Owns noticing that; refuses to plug devices (`plugging.py` does, by comparing wi
 to know its files (`drivers/runtime/lxcfs.py` does)."""
 
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import structlog
@@ -18,7 +18,6 @@ from lxdnode.drivers.runtime.configure import Access, Mount
 from lxdnode.drivers.runtime.spawning import Spawner
 from lxdnode.node.containers.running.live import Live, Paths
 from lxdnode.node.containers.running.plugged import Plugged, save_plugged
-from lxdnode.node.errors import NodeError
 from lxdnode.node.wire.waiting import unless
 
 logger = structlog.get_logger(__name__)
@@ -31,16 +30,14 @@ _PATIENCE = 5.0
 
 
 class Hotplug:
-    """Watches for the device nodes that running containers want, by id; `apply` brings one of them up to date.
-    `pools`: where those are mounted."""
+    """Watches for the device nodes that running containers want, by id; `update` has one of them brought up to
+    date, and does not wait for that. `pools`: where those are mounted."""
 
-    def __init__(self, live: Mapping[str, Live], apply: Callable[[str], Awaitable[None]], pools: Path) -> None:
+    def __init__(self, live: Mapping[str, Live], update: Callable[[str], object], pools: Path) -> None:
         self._pools = pools
         self._live = live
-        self._apply = apply
+        self._update = update
         self._changed = trio.Event()
-        self._due: dict[str, bool] = {}
-        """The containers that have a task, and whether that has to look once more."""
 
     def look_again(self) -> None:
         """Other devices are wanted now."""
@@ -48,35 +45,16 @@ class Hotplug:
 
     async def run(self) -> None:
         """Until cancelled. Each round watches anew, since what has just appeared may be a directory on the way; the
-        watch stands before the look, so that nothing is missed in between. No round waits for a container: root in
-        one would keep the others' rights to devices that have left."""
-        async with trio.open_nursery() as nursery:
-            while True:
-                self._changed = trio.Event()
-                with Watch() as watch:
-                    wanted = {id: _watched(live, self._pools) for id, live in self._live.items()}
-                    watch.add(path for paths in wanted.values() for path in paths)
-                    for id in (id for id, paths in wanted.items() if paths):
-                        self._live[id].permits.look_again()
-                        if id not in self._due:
-                            nursery.start_soon(self._follow, id)
-                        self._due[id] = True
-                    await unless(watch.wait, self._changed.wait)
-
-    async def _follow(self, id: str) -> None:
-        while self._due[id]:
-            self._due[id] = False
-            await self.bring(id)
-        del self._due[id]
-
-    async def bring(self, id: str) -> None:
-        """Brings one up to date for nobody who waits: a failure is logged."""
-        try:
-            await self._apply(id)
-        except (DriverError, NodeError) as error:
-            logger.warning("device not plugged", container=id, error=str(error))
-        except Exception as error:  # A fault of ours: it must not end the watch for the others.
-            logger.error("device not plugged", container=id, exc_info=error)
+        watch stands before the look, so that nothing is missed in between."""
+        while True:
+            self._changed = trio.Event()
+            with Watch() as watch:
+                wanted = {id: _watched(live, self._pools) for id, live in self._live.items()}
+                watch.add(path for paths in wanted.values() for path in paths)
+                for id in (id for id, paths in wanted.items() if paths):
+                    self._live[id].permits.look_again()
+                    self._update(id)
+                await unless(watch.wait, self._changed.wait)
 
 
 def _watched(live: Live, pools: Path) -> set[Path]:

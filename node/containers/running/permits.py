@@ -29,7 +29,7 @@ class Permits:
         self._running = running
         self._plugged = plugged
         self._devices: Devices = {name: one.entry for name, one in plugged.items() if one.entry}
-        self._coming = ""
+        self._coming: dict[str, Plugged] = {}
         self._granted = {part.rule for _, part in self._rules()}
         self._doubted: set[str] = set()
         """Those about which liblxc was asked and has not answered: it may have done it all the same."""
@@ -47,13 +47,13 @@ class Permits:
         self._due.set()
 
     @contextmanager
-    def plugging(self, name: str) -> Iterator[None]:
-        """A device has its rules during a block in which it has no entry."""
-        self._coming = name
+    def plugging(self, name: str, entry: Mapping[str, str]) -> Iterator[None]:
+        """A device counts as one with an entry during a block in which it has none."""
+        self._coming = {name: Plugged(dict(entry), [])}
         try:
             yield
         finally:
-            self._coming = ""
+            self._coming = {}
 
     async def settle(self, runtime: Runtime) -> None:
         """Takes back the rules that the container is not to have, and gives it those that it lacks. DriverError: `keep`
@@ -98,5 +98,4 @@ class Permits:
         return {part.rule for name, part in self._rules() if self._is_wanted(name) and not unix.has_left(part)}
 
     def _is_wanted(self, name: str) -> bool:
-        entry = self._devices.get(name, {})
-        return bool(entry) and (name == self._coming or self._plugged[name].stays(entry))
+        return self._coming.get(name, self._plugged[name]).stays(self._devices.get(name, {}))

@@ -157,7 +157,7 @@ class Plugging:
         done: list[Part] = []
         self._note(found, live, plug.name, Plugged({}, done))
         try:
-            with live.permits.plugging(plug.name):
+            with live.permits.plugging(plug.name, plug.entry):
                 parts = await trio.to_thread.run_sync(_start, plug)
                 for part in parts:
                     self._note(found, live, plug.name, Plugged({}, [*done, part]))
@@ -209,7 +209,7 @@ class Plugging:
             plugged.parts.remove(part)
         await live.permits.settle(self._runtime)
         try:
-            with live.permits.plugging(plug.name):
+            with live.permits.plugging(plug.name, plug.entry):
                 for part in [part for part in parts if part not in plugged.parts]:
                     self._note(found, live, plug.name, Plugged({}, [*plugged.parts, part]))
                     await self._add(live, plug.name, part)

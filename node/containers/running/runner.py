@@ -35,6 +35,7 @@ from lxdnode.node.containers.running.plugging import Plugging, for_lxc
 from lxdnode.node.containers.running.reports import Reports
 from lxdnode.node.containers.running.resources import Resources
 from lxdnode.node.containers.running.takeover import Takeover
+from lxdnode.node.containers.running.updates import Update, Updates
 from lxdnode.node.containers.snapshots.checkpoints import Checkpoints
 from lxdnode.node.members.callers import asking
 from lxdnode.node.members.rules import find_member
@@ -70,7 +71,8 @@ class Runner(LiveContainers):
         self.takeover = Takeover(node, self, self.reports, self.layout)
         self.found = trio.Event()
         self._resources = Resources(storage, self.layout, self._live, node.directory / POOLS)
-        self._hotplug = Hotplug(self._live, self.apply, node.directory / POOLS)
+        self._updates = Updates(self.apply, self.look_after)
+        self._hotplug = Hotplug(self._live, self._updates.ask, node.directory / POOLS)
         self._lxcfs = Lxcfs(node.directory, self._live)
         self._nursery: trio.Nursery
         self._early: list[Callable[[], Awaitable[None]]] = []
@@ -153,8 +155,7 @@ class Runner(LiveContainers):
         """A change of a profile during a start has found nothing that runs. Root inside chooses when it reboots."""
         now = expand(self._node.store.view(), started.id)
         if (now.config, now.devices) != (started.config, started.devices):
-            self.close_unwanted(started.id)
-            self.look_after(self._hotplug.bring, started.id)
+            self.update(started.id)
 
     async def _gather(self, id: str) -> Expanded:
         """Has what a container needs for a start in the documents and on this host. All of it may stay when the start
@@ -214,11 +215,11 @@ class Runner(LiveContainers):
         async with self.alone(id):
             await self.apply_within(id)
 
-    def close_unwanted(self, id: str) -> None:
-        """Has a container lose the rules for device nodes that its documents do not give it, without waiting for
-        anything: `apply` waits for work that root inside can hold up."""
-        if live := self._live.get(id):
-            live.permits.want(expand(self._node.store.view(), id).devices)
+    def update(self, id: str) -> Update:
+        """Has `apply` done to a container that runs, in a task of its own. The rules for nodes that its documents
+        do not give it go before that, which waits for work that root inside can hold up."""
+        self._live[id].permits.want(expand(self._node.store.view(), id).devices)
+        return self._updates.ask(id)
 
     @asynccontextmanager
     async def alone(self, id: str) -> AsyncIterator[None]:
@@ -235,7 +236,7 @@ class Runner(LiveContainers):
         await self._node.bookmark.move()  # After the look at the documents: they go on while it is written.
         if live is None or found is None or not live.running.alive:
             return
-        self.close_unwanted(id)
+        live.permits.want(expand(self._node.store.view(), id).devices)
         await live.permits.settle(self.runtime)
         if found.config.get("linux.kernel_modules") != live.applied.get("linux.kernel_modules"):
             await modules.load(found.config.get("linux.kernel_modules", ""))

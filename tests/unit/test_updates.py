@@ -1,0 +1,45 @@
+"""In which order running containers are brought up to date (`node/containers/running/updates.py`)."""
+
+import pytest
+import trio
+import trio.testing
+
+from lxdnode.drivers.errors import DriverError
+from lxdnode.node.containers.running.updates import Updates
+
+
+async def test_containers_that_stall_hold_up_no_other_and_miss_nothing(
+    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
+) -> None:
+    goes_on, begun = trio.Event(), list[str]()
+
+    async def apply(id: str) -> None:
+        begun.append(id)
+        if id != "other":
+            await goes_on.wait()
+
+    updates = Updates(apply, nursery.start_soon)
+    for number in range(10):
+        updates.ask(str(number))
+    await trio.testing.wait_all_tasks_blocked()
+    assert len(begun) == 4
+    with trio.fail_after(2):
+        await updates.ask("other").wait()
+    again = updates.ask("0")
+    assert updates.ask("0") is again
+    goes_on.set()
+    await again.wait()
+    assert begun.count("0") == 2
+
+
+async def test_a_failure_goes_to_who_waits_and_the_next_update_is_done(nursery: trio.Nursery) -> None:
+    failures = [DriverError("it is in the way")]
+
+    async def apply(id: str) -> None:
+        if failures:
+            raise failures.pop()
+
+    updates = Updates(apply, nursery.start_soon)
+    with pytest.raises(DriverError, match="in the way"):
+        await updates.ask("c1").wait()
+    await updates.ask("c1").wait()
