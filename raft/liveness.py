@@ -66,13 +66,16 @@ class Liveness:
             return
         self._told_at[member] = now
         self.reports[self.own] = self.report
+        asks = now - self._clock_asked_at.get(member, UNSET) >= CLOCKS
+        if asks:  # One that has just started has dropped what it was told.
+            self._told.pop(member, None)
         known = self._told.setdefault(member, {})
         news = {number: report for number, report in self.reports.items() if known.get(number) != report}
         known.update(news)
         message["ages"] = self.ages(members, now, self.own)
         if news:
             message["reports"] = news
-        if now - self._clock_asked_at.get(member, UNSET) >= CLOCKS:
+        if asks:
             self._clock_asked_at[member] = now
             self.skews = {number: skew for number, skew in self.skews.items() if number in members} | {self.own: 0.0}
             message |= {"asked_at": now, "skews": dict(self.skews)}

@@ -221,3 +221,20 @@ def test_flip_leaves_the_size() -> None:
     before = {name: world.members[one].disk.size(name) for name in world.members[one].disk.names()}
     flip(world, one)
     assert before == {name: world.members[one].disk.size(name) for name in world.members[one].disk.names()}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_member_that_starts_again_learns_the_reports_of_all(seed: int) -> None:
+    """It drops what the leader sends until it has heard the others, one of whom is away."""
+    world = World(seed)
+    leader = world.lead(5)
+    leader.running.liveness.report = b"of the leader"
+    world.run(3)
+    again, away, *_ = (number for number in world.members if number != leader.number)
+    world.kill(away)
+    world.kill(again, power=False)
+    world.run(1)
+    world.start(again)
+    world.heal()
+    world.run(20)
+    assert world.members[again].running.liveness.reports[leader.number] == b"of the leader"
