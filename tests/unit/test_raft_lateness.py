@@ -22,7 +22,7 @@ async def test_a_loop_that_is_held_is_seen_as_late(tmp_path: Path, nursery: trio
     await nursery.start(log.run)
     before = counted(log.lateness, 0.1)
     time.sleep(0.35)  # noqa: ASYNC251 - a leader steps every 100 ms, and is held on purpose
-    await log.barrier(5)
+    await log.commit(transaction(log.state, 1))
     assert counted(log.lateness, 0.1) > before
 
 
