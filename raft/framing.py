@@ -88,6 +88,11 @@ def _lacks_sector(data: bytes, offset: int) -> bool:
     return any(data.count(0, start, end) == end - start for start, end in pairwise(starts))
 
 
+def may_hold_frame(record: bytes) -> bool:
+    """Whether the payload of a frame could pass for frames behind it, if it were torn. Anybody's text can be in it."""
+    return record.find(MAGIC, 1) >= 0
+
+
 def continues(data: bytes, offset: int) -> bool:
     """Whether a whole frame starts anywhere behind `offset`: then what is at `offset` was no torn end."""
     while (offset := data.find(MAGIC, offset + 1)) >= 0:

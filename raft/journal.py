@@ -7,7 +7,7 @@ from typing import overload
 
 import msgspec
 
-from lxdnode.raft.framing import Damaged, frame
+from lxdnode.raft.framing import Damaged, frame, may_hold_frame
 from lxdnode.raft.transaction import NO_OP, Members, members_of
 
 FORMAT = 1
@@ -261,11 +261,10 @@ class Journal:
 
     def take(self) -> Batch:
         """All that is not yet on its way to the disk; `complete()` must follow before the next."""
-        if self.segment_size >= self._segment_limit:
+        voted = (self.term, self.vote) if self._votes_taken != self._vote_changes else None
+        batch = Batch(encode(Record(self.commit, reset=self._reset, vote=voted, changes=self._changes)))
+        if self.segment_size >= self._segment_limit or may_hold_frame(batch.data):
             batch = self._begin_segment()
-        else:
-            voted = (self.term, self.vote) if self._votes_taken != self._vote_changes else None
-            batch = Batch(encode(Record(self.commit, reset=self._reset, vote=voted, changes=self._changes)))
         self.segment_size += len(batch.data)
         self._reset, self._changes = None, []
         self._taken, self._votes_taken, self._commit_taken = self.last, self._vote_changes, self.commit

@@ -1,0 +1,26 @@
+"""A record whose text looks like a record, and a power cut while it is written."""
+
+import random
+
+from lxdnode.raft import segments
+from lxdnode.raft.framing import frame
+from lxdnode.raft.state import State
+from lxdnode.raft.transaction import Put
+from tests.harness.changes import transaction
+from tests.harness.disks import MemoryDisk
+from tests.harness.lone import entry
+from tests.unit.test_raft_journal import _written
+
+
+def test_the_journal_opens_wherever_the_write_has_ended() -> None:
+    text, found = frame(b"anybody's description") + b"y" * 5000, set[int]()
+    for seed in range(200):
+        disk = MemoryDisk(random.Random(seed))
+        journal, files = _written(disk)
+        journal.add(*entry(7, 3, transaction(State(), 1, writes=(Put("t", "", "n", text),))))
+        disk.stop_in(lambda: files.write(journal.take()), seed % 6)  # noqa: B023  # It is called at once.
+        disk.cut_power()
+        read, _ = segments.load(disk)
+        assert read[:] == journal[:][: len(read[:])]
+        found.add(read.last)
+    assert found == {6, 7}
