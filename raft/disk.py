@@ -32,6 +32,9 @@ class Disk(Protocol):
     def publish(self, name: str, target: str) -> None:
         """Sync the file, give it the name `target` in place of what had it, and sync the directory."""
 
+    def release(self, name: str) -> None:
+        """Nothing more is written to the file: it need not be held open."""
+
     def remove(self, name: str) -> None: ...
     def close(self) -> None: ...
 
@@ -157,20 +160,25 @@ class Directory:
     def publish(self, name: str, target: str) -> None:
         if self._sync:
             os.fsync(self._descriptor(name))
-        self._forget(name)
-        self._forget(target)
+        self.release(name)
+        self.release(target)
         os.rename(name, target, src_dir_fd=self._directory, dst_dir_fd=self._directory)
         if self._sync:
             os.fsync(self._directory)
 
+    def release(self, name: str) -> None:
+        descriptor = self._open.pop(name, None)
+        if descriptor is not None:
+            os.close(descriptor)
+
     def remove(self, name: str) -> None:
-        self._forget(name)
+        self.release(name)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(name, dir_fd=self._directory)
 
     def close(self) -> None:
         for name in list(self._open):
-            self._forget(name)
+            self.release(name)
         os.close(self._directory)
 
     def _descriptor(self, name: str) -> int:
@@ -178,11 +186,6 @@ class Directory:
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC
             self._open[name] = os.open(name, flags, 0o600, dir_fd=self._directory)
         return self._open[name]
-
-    def _forget(self, name: str) -> None:
-        descriptor = self._open.pop(name, None)
-        if descriptor is not None:
-            os.close(descriptor)
 
 
 def _write(descriptor: int, data: bytes) -> None:

@@ -66,7 +66,7 @@ class _Reader:
     def _refuse(self, name: str, *_: object) -> NoReturn:
         raise PermissionError(f"{name} is only read")
 
-    append = truncate = sync = renew = publish = remove = _refuse
+    append = truncate = sync = renew = publish = release = remove = _refuse
 
     def close(self) -> None:
         """Nothing is held."""

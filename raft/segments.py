@@ -53,6 +53,7 @@ class Segments:
             self._found = None
         if batch.begins is not None:
             self._tail.trim()
+            self._disk.release(self._tail.name)
             self._begin(_number(self._tail.name) + 1, batch.data, batch.begins)
         elif batch.data:
             self._tail.append(batch.data, sync=True)

@@ -134,6 +134,9 @@ class MemoryDisk:
             self._need_room()
             self._rename({name: None})
 
+    def release(self, name: str) -> None:
+        """No file is held open."""
+
     def close(self) -> None:
         """Nothing is held open."""
 

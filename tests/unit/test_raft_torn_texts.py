@@ -1,9 +1,12 @@
 """A record whose text looks like a record, and a power cut while it is written."""
 
 import random
+from contextlib import closing
+from pathlib import Path
 
 from lxdnode.raft import segments
-from lxdnode.raft.framing import frame
+from lxdnode.raft.disk import Directory
+from lxdnode.raft.framing import MAGIC, frame
 from lxdnode.raft.state import State
 from lxdnode.raft.transaction import Put
 from tests.harness.changes import transaction
@@ -24,3 +27,15 @@ def test_the_journal_opens_wherever_the_write_has_ended() -> None:
         assert read[:] == journal[:][: len(read[:])]
         found.add(read.last)
     assert found == {6, 7}
+
+
+def test_such_texts_do_not_use_up_the_descriptors(tmp_path: Path) -> None:
+    """Each begins a segment, and thousands of these may be there before a snapshot lets them go."""
+    with closing(Directory(tmp_path)) as disk:
+        journal, files = _written(disk)
+        before = len(list(Path("/proc/self/fd").iterdir()))
+        for text in (MAGIC, b"plain") * 50:
+            journal.add(*entry(journal.last + 1, 3, transaction(State(), 1, writes=(Put("t", "", "n", text),))))
+            files.write(journal.take())
+            journal.complete()
+        assert len(list(Path("/proc/self/fd").iterdir())) < before + 10
