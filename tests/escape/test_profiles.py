@@ -1,6 +1,8 @@
 """Root in a container wants to keep what a change of a profile takes from it."""
 
 import time
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +13,8 @@ from tests.harness.daemons import within
 
 __all__ = ["profile"]
 pytestmark = pytest.mark.slow
+DOOR = {"type": "proxy", "bind": "container", "listen": "tcp:127.0.0.1:8080", "connect": "tcp:127.0.0.1:9"}
+LISTENS = "grep -q ':1F90 00000000:0000 0A' /proc/net/tcp"
 
 
 def test_a_reboot_keeps_no_disk_that_is_taken_meanwhile(guest: Guest, profile: str, outside: Outside) -> None:
@@ -40,3 +44,28 @@ def test_files_that_never_answer_hold_up_no_change_of_another_container(guest: G
             assert other.run("test -c /next") == (0, "")
     finally:
         server.lxc("delete", "--force", other.name)
+
+
+def starts_a_proxy(guest: Guest) -> bool:
+    """Whether the daemon has a child that is to become the process of a proxy."""
+    assert guest.server.process is not None
+    with suppress(OSError):
+        for children in Path(f"/proc/{guest.server.process.pid}/task").glob("*/children"):
+            if any(b"forwarder" in Path("/proc", pid, "cmdline").read_bytes() for pid in children.read_text().split()):
+                return True
+    return False
+
+
+def test_a_reboot_keeps_no_proxy_that_is_taken_meanwhile(guest: Guest, profile: str) -> None:
+    """The change found no process to end yet, and the start went on to make one."""
+    guest.server.put(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR}})
+    guest.power("start")
+    assert guest.run(LISTENS) == (0, "")
+    guest.run("(sleep 1; reboot -f) >/dev/null 2>&1 &")
+    starting, deadline = guest.server.directory / "devices" / guest.name / "starting", time.monotonic() + 20
+    while not (starting.exists() and starts_a_proxy(guest)):
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
+    guest.server.put(f"/1.0/profiles/{profile}", {"devices": {}})
+    within(20, "it runs again", lambda: not starting.exists())
+    within(5, "the proxy has gone", lambda: guest.run(LISTENS) == (1, ""))

@@ -135,11 +135,12 @@ class Runner(LiveContainers):
             live.pausing = held
             undo.add(f"kill {found.name}", self._kill, live)
             self._watch(id, live)
-            await self._plugging.complete(found, live)
-            if stateful:
-                await reach(id, self._resources.renew, live, rootfs)
-                self._resources.write_cpus(self._resources.balance({}))
-            save_applied(paths.applied, live)
+            async with live.lock:  # A change would find no process of a proxy to end yet.
+                await self._plugging.complete(found, live)
+                if stateful:
+                    await reach(id, self._resources.renew, live, rootfs)
+                    self._resources.write_cpus(self._resources.balance({}))
+                save_applied(paths.applied, live)
         self._catch_up(found)
         self._resources.write_cpus({other: cpus for other, cpus in chosen.items() if other != id})
         if _has_state(rootfs):
