@@ -69,3 +69,11 @@ def test_a_reboot_keeps_no_proxy_that_is_taken_meanwhile(guest: Guest, profile: 
     guest.server.put(f"/1.0/profiles/{profile}", {"devices": {}})
     within(20, "it runs again", lambda: not starting.exists())
     within(5, "the proxy has gone", lambda: guest.run(LISTENS) == (1, ""))
+
+
+def test_a_disk_that_cannot_be_unmounted_keeps_no_proxy(guest: Guest, profile: str) -> None:
+    guest.server.patch(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR}})
+    guest.power("start")
+    assert guest.run(f"mv /srv/shared /srv/kept && touch /srv/shared && {LISTENS}") == (0, "")
+    assert guest.server.lxc("profile", "device", "remove", profile, "files", "door", check=False).returncode
+    assert guest.run(LISTENS) == (1, "")

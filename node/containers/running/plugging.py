@@ -89,9 +89,7 @@ class Plugging:
         as it was, and what was done before stays."""
         wanted = {plug.name: plug for plug in self._plugs(found, has_map(live.running.init.pid))}
         try:
-            for name, plugged in list(live.plugged.items()):
-                if name not in RESERVED and (name not in wanted or not plugged.stays(wanted[name].entry)):
-                    await self._unplug(found, live, name)
+            await self._unplug_others(found, live, wanted)
             for name, plug in wanted.items():
                 if name not in live.plugged:
                     # The map that is in force, which an update may have changed for the next start.
@@ -175,6 +173,18 @@ class Plugging:
         """What is about to come: a daemon that falls meanwhile leaves its successor what to take away."""
         live.plugged[name] = plugged
         save_plugged(self._paths(found).plugged, live.plugged)
+
+    async def _unplug_others(self, found: Expanded, live: Live, wanted: Mapping[str, Plug]) -> None:
+        """Takes out all that does not stay. Root inside can make one fail: its DriverError comes after the rest."""
+        failures: list[DriverError] = []
+        for name, plugged in list(live.plugged.items()):
+            if name not in RESERVED and (name not in wanted or not plugged.stays(wanted[name].entry)):
+                try:
+                    await self._unplug(found, live, name)
+                except DriverError as error:
+                    failures.append(error)
+        if failures:
+            raise failures[0]
 
     async def _unplug(self, found: Expanded, live: Live, name: str) -> None:
         entry = live.plugged[name].entry
