@@ -77,3 +77,15 @@ def test_a_disk_that_cannot_be_unmounted_keeps_no_proxy(guest: Guest, profile: s
     assert guest.run(f"mv /srv/shared /srv/kept && touch /srv/shared && {LISTENS}") == (0, "")
     assert guest.server.lxc("profile", "device", "remove", profile, "files", "door", check=False).returncode
     assert guest.run(LISTENS) == (1, "")
+
+
+def test_a_limit_that_cannot_be_set_keeps_no_proxy(guest: Guest, profile: str) -> None:
+    """With cgroup v1 the kernel refuses a limit below what is in use."""
+    guest.server.patch(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR}})
+    guest.power("start")
+    fill = "mkdir /full && mount -t tmpfs none /full && dd if=/dev/zero of=/full/file bs=1M count=64 2>/dev/null"
+    assert guest.run(f"{fill} && {LISTENS}") == (0, "")
+    if not guest.server.lxc("profile", "set", profile, "limits.memory", "32MB", check=False).returncode:
+        pytest.skip("this kernel takes a limit below what is in use")
+    assert guest.server.lxc("profile", "device", "remove", profile, "door", check=False).returncode
+    assert guest.run(LISTENS) == (1, "")

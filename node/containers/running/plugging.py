@@ -14,7 +14,7 @@ import trio
 
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.devices import forwarding, leftovers, links
-from lxdnode.drivers.devices.device import Part, Plug
+from lxdnode.drivers.devices.device import Device, Part, Plug
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.forwarder import Forward
 from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED
@@ -89,7 +89,7 @@ class Plugging:
         as it was, and what was done before stays."""
         wanted = {plug.name: plug for plug in self._plugs(found, has_map(live.running.init.pid))}
         try:
-            await self._unplug_others(found, live, wanted)
+            await self._unplug_others(found, live, {name: plug.entry for name, plug in wanted.items()})
             for name, plug in wanted.items():
                 if name not in live.plugged:
                     # The map that is in force, which an update may have changed for the next start.
@@ -103,6 +103,13 @@ class Plugging:
             await self._bring_socket(found, live)
         finally:
             save_plugged(self._paths(found).plugged, live.plugged)
+
+    async def give_up(self, found: Expanded, live: Live) -> None:
+        """Takes out what it can of the devices that the documents do not want, after a change that has failed."""
+        live.wanted = {name: entry for name, entry in live.wanted.items() if name in found.devices}
+        with suppress(DriverError):  # The change has its error.
+            await self._unplug_others(found, live, found.devices)
+        save_plugged(self._paths(found).plugged, live.plugged)
 
     async def end(self, live: Live) -> None:
         """Takes back what was in a container that has ended. An interface with a name of its own goes at once: the
@@ -174,11 +181,11 @@ class Plugging:
         live.plugged[name] = plugged
         save_plugged(self._paths(found).plugged, live.plugged)
 
-    async def _unplug_others(self, found: Expanded, live: Live, wanted: Mapping[str, Plug]) -> None:
+    async def _unplug_others(self, found: Expanded, live: Live, wanted: Mapping[str, Device]) -> None:
         """Takes out all that does not stay. Root inside can make one fail: its DriverError comes after the rest."""
         failures: list[DriverError] = []
         for name, plugged in list(live.plugged.items()):
-            if name not in RESERVED and (name not in wanted or not plugged.stays(wanted[name].entry)):
+            if name not in RESERVED and not plugged.stays(wanted.get(name, {})):
                 try:
                     await self._unplug(found, live, name)
                 except DriverError as error:

@@ -155,7 +155,7 @@ class Runner(LiveContainers):
     def _catch_up(self, started: Expanded) -> None:
         """A change of a profile during a start has found nothing that runs. Root inside chooses when it reboots."""
         now = expand(self._node.store.view(), started.id)
-        if (now.config, now.devices) != (started.config, started.devices):
+        if started.id in self._live and (now.config, now.devices) != (started.config, started.devices):
             self.update(started.id)
 
     async def _gather(self, id: str) -> Expanded:
@@ -212,9 +212,16 @@ class Runner(LiveContainers):
 
     async def apply(self, id: str) -> None:
         """Brings AppArmor profile, limits and devices of a running container to what its documents say. DriverError:
-        profile, limits and the device that failed are as they were."""
+        profile, limits and the device that failed are as they were. What is not wanted goes all the same: root inside
+        can have a limit fail."""
         async with self.alone(id):
-            await self.apply_within(id)
+            live = self._live.get(id)
+            try:
+                await self.apply_within(id)
+            except DriverError:
+                if live and live.running.alive:
+                    await self._plugging.give_up(expand(self._node.store.view(), id), live)
+                raise
 
     def update(self, id: str) -> Update:
         """Has `apply` done to a container that runs, in a task of its own. The rules for nodes that its documents
@@ -226,9 +233,12 @@ class Runner(LiveContainers):
     async def alone(self, id: str) -> AsyncIterator[None]:
         """Nobody else brings a running container to its documents during the block: what a change writes and takes
         back, as the host refuses it, is not plugged by a reconciler meanwhile."""
-        live = self._live.get(id)
-        async with live.lock if live else nullcontext():
-            yield
+        while True:
+            live = self._live.get(id)
+            async with live.lock if live else nullcontext():
+                if self._live.get(id) is live:  # Else it has rebooted meanwhile, and has another lock.
+                    yield
+                    return
 
     async def apply_within(self, id: str) -> None:
         """As `apply`, for who has it `alone` already."""
