@@ -8,10 +8,10 @@ import pytest
 
 from tests.escape.conftest import Guest, Outside
 from tests.escape.test_commands import deaf_files, mounts
-from tests.escape.test_unplugged import profile
+from tests.escape.test_unplugged import liblxc_held_up, node, profile
 from tests.harness.daemons import within
 
-__all__ = ["profile"]
+__all__ = ["node", "profile"]
 pytestmark = pytest.mark.slow
 DOOR = {"type": "proxy", "bind": "container", "listen": "tcp:127.0.0.1:8080", "connect": "tcp:127.0.0.1:9"}
 LISTENS = "grep -q ':1F90 00000000:0000 0A' /proc/net/tcp"
@@ -89,3 +89,15 @@ def test_a_limit_that_cannot_be_set_keeps_no_proxy(guest: Guest, profile: str) -
         pytest.skip("this kernel takes a limit below what is in use")
     assert guest.server.lxc("profile", "device", "remove", profile, "door", check=False).returncode
     assert guest.run(LISTENS) == (1, "")
+
+
+def test_a_rule_that_liblxc_does_not_take_back_keeps_no_proxy(guest: Guest, profile: str, node: Path) -> None:
+    """Any account of the host can hold up liblxc. The proxy waited for the rule of a node."""
+    stick = {"type": "unix-char", "source": str(node), "path": "/dev/stick"}
+    guest.server.patch(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR, "stick": stick}})
+    guest.power("start")
+    sockets = Path(f"/proc/{guest.server.get(f'{guest.url}/state')['pid']}/net/tcp")
+    assert ":1F90 " in sockets.read_text()
+    with liblxc_held_up(guest):
+        guest.server.lxc("profile", "device", "remove", profile, "door", "stick", check=False)
+        within(45, "the proxy has gone", lambda: ":1F90 " not in sockets.read_text())

@@ -199,13 +199,16 @@ class Plugging:
         live.guest.tell_device("removed", name, entry)
 
     async def _take_out(self, found: Expanded, live: Live, name: str) -> None:
-        """Removes what there is of a device."""
-        await live.permits.settle(self._runtime)
+        """Removes what there is of a device. One without rules does not wait for liblxc, which others can hold up."""
+        has_rules = any(isinstance(part, configure.Access) for part in live.plugged[name].parts)
+        if has_rules:
+            await live.permits.settle(self._runtime)
         for part in reversed(live.plugged[name].parts):
             await self._remove(live, name, part)
         await trio.to_thread.run_sync(leftovers.remove, self._paths(found).devices, name)
         del live.plugged[name]
-        await live.permits.settle(self._runtime)  # The documents may still want it, and give its path to another.
+        if has_rules:  # The documents may still want it, and give its path to another.
+            await live.permits.settle(self._runtime)
 
     async def _change(self, live: Live, plug: Plug) -> None:
         """Changes in place what can be. DriverError: it is as it was."""
