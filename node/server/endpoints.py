@@ -138,6 +138,7 @@ class Endpoints:
         node = self._node
         async with node.locks.hold("certificate", request):
             self._check_all_there(node.store.view())
+            self._finish_own()
             await self._announce(pair, author, request)
             try:
                 await self._await_others()
@@ -146,11 +147,25 @@ class Endpoints:
                 await self._announce(None, author, request)  # who has that key must not be taken for this member
                 raise
             keypair.commit(node.directory, "server")
-            node.own = pair
-            self.show(node.shown if rules.is_clustered(node.store.view()) else pair)
+            self._use(pair)
             await node.store.transact(
                 lambda draft: rules.take_key(draft, node.member, pair), author=author, request=request
             )
+
+    def _finish_own(self) -> None:
+        """Puts a key in place that is half there, or raises OSError. The next start would take it, so no other one may
+        be announced instead of it."""
+        node = self._node
+        found = rules.find_member(node.store.view(), node.member)
+        if found is None or not found.next_fingerprint:
+            return
+        if (pair := keypair.load(node.directory, "server")) and pair.fingerprint == found.next_fingerprint:
+            self._use(pair)
+
+    def _use(self, own: KeyPair) -> None:
+        node = self._node
+        node.own = own
+        self.show(node.shown if rules.is_clustered(node.store.view()) else own)
 
     async def keep_key_apart(self, own: Log) -> None:
         """Takes another key when this member's own is or was the cluster's, as that of a first member was in older

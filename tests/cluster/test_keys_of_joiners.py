@@ -136,3 +136,39 @@ def test_a_leader_that_has_not_recorded_its_new_key_gives_a_lost_store(half_chan
     shutil.rmtree(lost.directory / "raft")
     lost.start().wait_ready(15)
     assert lost.get("/1.0/profiles/marker")
+
+
+_FILLS = """
+import errno
+from lxdnode.node import cli
+from lxdnode.node.wire import keypair
+place, prepare = keypair._place, keypair._prepare
+def fill(directory, name):
+    if (directory / "fills").exists():
+        (directory / "fills").rename(directory / "full")
+        raise OSError(errno.ENOSPC, "No space left on device")
+    place(directory, name)
+def write(directory, *rest):
+    if (directory / "full").exists():
+        raise OSError(errno.ENOSPC, "No space left on device")
+    prepare(directory, *rest)
+keypair._place, keypair._prepare = fill, write
+cli.main()
+"""
+
+
+def test_a_key_that_is_half_in_place_stays_known_when_the_change_is_tried_again(directory: Path) -> None:
+    two = Cluster(directory / "again", 2, PREFIX + "j")
+    two[2].program = [sys.executable, "-c", _FILLS]
+    try:
+        two.start().form(storage_pools=[POOL])
+        (two[2].directory / "fills").touch()
+        for pair in (keypair.make(), keypair.make()):
+            body = {"certificate": pair.certificate, "key": pair.key}
+            assert two[2].request("PUT", "/internal/certificate", body)[0] >= 500
+        two[2].kill()
+        (two[2].directory / "full").unlink()
+        two[2].start().wait_ready(15)
+        two[2].post("/1.0/profiles", {"name": "marker"})
+    finally:
+        two.stop()
