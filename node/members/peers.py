@@ -23,6 +23,7 @@ from lxdnode.node.wire.http import Answer, Exchange, request
 from lxdnode.node.wire.keepalive import notice_death
 from lxdnode.node.wire.tls import TLSStream
 from lxdnode.node.wire.waiting import ungrouped
+from lxdnode.node.wire.wrapped import Wrapped
 from lxdnode.raft.membership import is_removed
 
 RAFT_PROTOCOL = "lxd-node-raft/1"
@@ -110,12 +111,12 @@ class Peers:
         return self._store.log.liveness().get(number, math.inf)
 
 
-class Keyed(trio.abc.Stream):
+class Keyed(Wrapped):
     """A stream of Raft, which breaks when something comes after its key was given up: somebody else may have had that
     key. A removed member keeps its own, so that it can still be told of its removal."""
 
     def __init__(self, stream: trio.abc.Stream, is_given_up: Callable[[], bool]) -> None:
-        self._stream = stream
+        super().__init__(stream)
         self._is_given_up = is_given_up
         self.send_nowait = getattr(stream, "send_nowait", None)
 
@@ -124,15 +125,6 @@ class Keyed(trio.abc.Stream):
         if self._is_given_up():
             raise trio.BrokenResourceError("its key is that member's no more")
         return data
-
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        await self._stream.send_all(data)
-
-    async def wait_send_all_might_not_block(self) -> None:
-        await self._stream.wait_send_all_might_not_block()
-
-    async def aclose(self) -> None:
-        await self._stream.aclose()
 
 
 async def dial_raft(directory: Path, reach: Callable[[], tuple[str, Collection[str]]]) -> Keyed:

@@ -20,6 +20,7 @@ from lxdnode.node.wire.http import Answer, Exchange, whole
 from lxdnode.node.wire.keepalive import notice_death
 from lxdnode.node.wire.proxies import Proxies
 from lxdnode.node.wire.tls import Records
+from lxdnode.node.wire.wrapped import Wrapped
 
 _DIAL_LIMIT = 10.0
 _SILENCE = 60.0
@@ -273,11 +274,8 @@ def _credentials(proxy: str) -> dict[str, str]:
     return {"proxy-authorization": f"Basic {b64encode(user.encode()).decode()}"}
 
 
-class _Impatient(trio.abc.Stream):
+class _Impatient(Wrapped):
     """A stream that breaks when nothing comes for too long."""
-
-    def __init__(self, stream: trio.abc.Stream) -> None:
-        self._stream = stream
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
         try:
@@ -285,12 +283,3 @@ class _Impatient(trio.abc.Stream):
                 return await self._stream.receive_some(max_bytes)
         except trio.TooSlowError:
             raise trio.BrokenResourceError(f"nothing came for {_SILENCE:g} s") from None
-
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        await self._stream.send_all(data)
-
-    async def wait_send_all_might_not_block(self) -> None:
-        await self._stream.wait_send_all_might_not_block()
-
-    async def aclose(self) -> None:
-        await self._stream.aclose()
