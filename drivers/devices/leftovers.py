@@ -7,7 +7,7 @@ import errno
 from collections.abc import Iterator
 from pathlib import Path
 
-from lxdnode.drivers.devices import cards, forwarding, tables, vlans
+from lxdnode.drivers.devices import cards, flows, forwarding, tables, vlans
 from lxdnode.drivers.devices.device import mark
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import detached, mountinfo
@@ -16,11 +16,14 @@ from lxdnode.drivers.host import detached, mountinfo
 def remove(directory: Path, device: str | None = None) -> None:
     """Removes what is kept for a device, or for all of them. Blocks."""
     unmount(directory, device)
-    for path in _kept(directory, device):
+    # Connections end last: until its table has gone, a proxy takes new ones.
+    for path in sorted(_kept(directory, device), key=lambda path: path.name.startswith(f"{flows.KIND}.")):
         if path.name.startswith("proxy."):
             forwarding.stop(path)
         elif path.name.startswith(f"{tables.KIND}."):
             tables.remove(path)
+        elif path.name.startswith(f"{flows.KIND}."):
+            flows.end(path)
         elif path.name.startswith(f"{vlans.KIND}."):
             vlans.remove(path)
         elif path.name.startswith(f"{cards.KIND}."):

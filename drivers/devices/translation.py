@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Sequence
 from ipaddress import ip_address
 
-from lxdnode.drivers.devices import tables
+from lxdnode.drivers.devices import flows, tables
 from lxdnode.drivers.devices.device import Plug
 from lxdnode.drivers.devices.relay import Address
 
@@ -34,9 +34,11 @@ def apply(plug: Plug, listen: Sequence[Address], connect: Sequence[Address]) -> 
     target = ip_address(connect[0].host)
     family, loopback = ("ip", "127.0.0.0/8") if target.version == 4 else ("ip6", "::1")
     local = f"{family} daddr != {loopback} fib daddr type local"
-    where = local if _is_any(listen[0].host) else f"{family} daddr {listen[0].host}"
+    host = "" if _is_any(listen[0].host) else listen[0].host
+    where = f"{family} daddr {host}" if host else local
     ports = ", ".join(f"{one.port} : {target} . {other.port}" for one, other in zip(listen, connect, strict=True))
     rule = f"{where} dnat {family} to {listen[0].protocol} dport map {{ {ports} }}"
+    flows.keep(plug.keep(flows.KIND, "nat"), listen[0].protocol, host, (one.port for one in listen), str(target))
     note = plug.keep(tables.KIND, "nat")
     name = hashlib.sha256(bytes(note)).hexdigest()[:16]  # Containers of other daemons have the same names.
     tables.apply(note, f"inet lxd-node-proxy-{name}", _CHAINS.format(rule=rule, family=family, target=target))

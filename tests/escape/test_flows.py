@@ -1,0 +1,64 @@
+"""Root in a container wants to keep what comes through a proxy with `nat` that is taken from it."""
+
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from tests.escape.conftest import Guest
+from tests.harness.daemons import within
+from tests.harness.namespaces import run
+
+pytestmark = pytest.mark.slow
+
+_SEND = """
+import socket, sys
+host, port = sys.argv[1], int(sys.argv[2])
+with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as sender:
+    sender.bind(("", 40000))
+    sender.sendto(b"marker", (host, port))
+"""
+
+
+@pytest.fixture
+def networked(guest: Guest) -> Iterator[Guest]:
+    """It runs, with the address 9 of each family in a network of its own."""
+    guest.server.lxc("network", "create", "flows", "ipv4.address=10.244.44.1/24", "ipv6.address=fd42:44::1/64")
+    guest.server.lxc("network", "set", "flows", "ipv6.dhcp.stateful=true")
+    addresses = {"ipv4.address": "10.244.44.9", "ipv6.address": "fd42:44::9"}
+    guest.plug(eth0={"type": "nic", "nictype": "bridged", "parent": "flows", "name": "eth0", **addresses})
+    guest.power("start")
+    guest.run("echo 0 >/proc/sys/net/ipv6/conf/eth0/accept_dad; ip link set eth0 up")
+    guest.run("ip address add 10.244.44.9/24 dev eth0; ip address add fd42:44::9/64 dev eth0")
+    yield guest
+    guest.server.lxc("delete", "--force", guest.name)
+    guest.server.lxc("network", "delete", "flows")
+
+
+def on_host(guest: Guest, *command: str) -> str:
+    assert guest.server.process is not None
+    return run("nsenter", f"--target={guest.server.process.pid}", "--net", *command)
+
+
+def arrives(guest: Guest, host: str, port: int) -> bool:
+    """Whether a datagram of a sender that has always the same port gets to the guest, where nobody listens."""
+    count = "grep Udp6NoPorts /proc/net/snmp6; grep ^Udp: /proc/net/snmp | cut -d ' ' -f 3"
+    before = guest.run(count)
+    on_host(guest, sys.executable, "-c", _SEND, host, str(port))
+    return guest.run(count) != before
+
+
+@pytest.mark.parametrize(
+    ("listen", "host", "target"),
+    [("10.244.44.1", "10.244.44.1", "10.244.44.9"), ("[::]", "fd42:44::1", "[fd42:44::9]")],
+)
+def test_a_sender_that_the_kernel_knows_is_led_there_no_more(
+    networked: Guest, listen: str, host: str, target: str
+) -> None:
+    nat = {"type": "proxy", "bind": "host", "nat": "true", "connect": f"udp:{target}:53"}
+    networked.plug(goes={**nat, "listen": f"udp:{listen}:5000-5999"}, stays={**nat, "listen": f"udp:{listen}:6000"})
+    within(10, "it leads there", lambda: arrives(networked, host, 6000))
+    assert arrives(networked, host, 5044)
+    networked.server.lxc("config", "device", "remove", networked.name, "goes")
+    assert "dport=6000" in on_host(networked, "conntrack", "--dump", "--dst-nat")
+    assert not arrives(networked, host, 5044)
