@@ -28,7 +28,7 @@ from lxdnode.raft.transfer import Receiver
 from lxdnode.raft.worker import Worker
 
 LATE = 0.2  # a step so much behind its time forgives the others the same delay
-GRACE = 1.0  # after its start a member waits so long for links before it says that there is no majority
+GRACE = 1.0  # a member that awaits links, as at its start, says only so much later that there is no majority
 IDLE_COMMIT = 1.0  # a commit index that nothing else carries to the disk is written after so long
 DISK_RETRY = 1.0
 UNCOMMITTED = 256, SEGMENT_LIMIT // 2  # entries, and their bytes, that a leader appends and no majority has yet
@@ -92,7 +92,7 @@ class Driver:
         self._outbox: list[tuple[int, Message]] = []
         self.removals = Removals(self.journal, self.state, off)
         self._members, self._unopposed = self.journal.members, self.journal.unopposed
-        self._started = self._now = self._due = self._synced_at = now
+        self.links_awaited_since = self._now = self._due = self._synced_at = now
         self._syncing: Batch | None = FOUND
         self._retry_sync_at = float("inf")
         self._handlers = self._table_of_handlers()
@@ -326,7 +326,7 @@ class Driver:
         reached = {self.identity.member} if self.halt.removed else {self.identity.member, *self.connected}
         away = tuple(member for member in voters if member not in reached)
         lacking = len(voters) - len(away) < self.journal.members.quorum
-        return away if lacking and (self.halt.removed or self._now - self._started > GRACE) else ()
+        return away if lacking and (self.halt.removed or self._now - self.links_awaited_since > GRACE) else ()
 
     @property
     def is_unconfirmable(self) -> bool:

@@ -275,6 +275,10 @@ class Log:
         transport.BROKEN."""
         await self._transport.dismiss(stream, member, {"type": "removed", "term": self._driver.core.term})
 
+    def await_new_links(self) -> None:
+        """All links are about to break and to be dialled again: for a moment commits wait, and are not refused."""
+        self._driver.links_awaited_since = trio.current_time()
+
     async def hand_over(self, timeout: float = 3.0) -> bool:
         """As leader: let another voter lead. False when there is none or it did not come about."""
         self._driver.election.hand_over(trio.current_time(), self._driver.connected)
@@ -323,7 +327,8 @@ class Log:
             try:
                 with trio.move_on_at(self._due):
                     await self._wake.wait()
-                await self._read_first()
+                if trio.current_time() - self._due > LATE:  # After a long pause the sockets come before any deadline.
+                    await trio.lowlevel.checkpoint()
             except trio.Cancelled:
                 self._ends_well = True
                 raise
@@ -339,11 +344,6 @@ class Log:
         alone = journal.members.voters == (self.identity.member,)
         knows_all = core.established or self._driver.disk_full
         return not alone or (knows_all and core.applied == core.commit) or self._driver.halt.is_on
-
-    async def _read_first(self) -> None:
-        """After a long pause of the process what lies in the sockets comes before any deadline."""
-        if trio.current_time() - self._due > LATE:
-            await trio.lowlevel.checkpoint()
 
     def _on_newer_epoch(self) -> None:
         self._driver.halt.supersede()

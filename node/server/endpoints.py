@@ -148,6 +148,7 @@ class Endpoints:
                 raise
             keypair.commit(node.directory, "server")
             self._use(pair)
+            node.log.await_new_links()  # Those that there are end with the old key.
             await node.store.transact(
                 lambda draft: rules.take_key(draft, node.member, pair), author=author, request=request
             )

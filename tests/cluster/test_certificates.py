@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -184,6 +185,18 @@ def test_a_members_own_key_is_replaced_through_another_member(three: Cluster, tm
     member.kill()
     member.start().wait_ready(30)
     all_write(three, "after-own-restart")
+
+
+def test_a_member_refuses_no_write_while_its_links_are_dialled_with_its_new_key(three: Cluster) -> None:
+    """All links of the leader break at once: it is the one that talks to all."""
+    pair, leader = make(), three[int(three[1].get("/internal/cluster/status")["leader"].removeprefix("m"))]
+    leader.put("/internal/certificate", {"certificate": pair.certificate, "key": pair.key})
+    with ThreadPoolExecutor(20) as clients:
+        writes = []
+        for number in range(20):
+            writes.append(clients.submit(leader.request, "POST", "/1.0/profiles", {"name": f"meanwhile{number}"}))
+            time.sleep(0.02)  # One that came before the break would wait through all of it.
+    assert {write.result()[0] for write in writes} == {201}
 
 
 def reads_as(member: Daemon, keys: Path) -> str:

@@ -75,8 +75,7 @@ def test_who_was_let_in_with_the_clusters_key_by_an_older_version_takes_another(
         two[2].put("/internal/certificate", {"certificate": _certified_again(known).certificate, "key": known.key})
         two.join(two[2])
         within(10, "it has its own", lambda: (two[2].directory / "server.key").read_text() != known.key)
-        # Its links end with the old key, and it refuses writes until it has dialled again.
-        within(5, "it writes", lambda: two[2].request("POST", "/1.0/profiles", {"name": "marker"})[0] == 201)
+        two[2].post("/1.0/profiles", {"name": "marker"})
     finally:
         two.stop()
 

@@ -61,7 +61,7 @@ class Lone:
             self.disk, self.now, chance, *workers, deliver, self.limits, self.off, copy_until=self.copy_until
         )
         believe(self.driver.journal, self.off)
-        self.driver._started -= 60  # grace is over
+        self.driver.links_awaited_since -= 60  # grace is over
         self.driver.removals._listened = 60
         for member in (self.driver.journal.members.all or self.members.all) - {1}:
             self.driver.link(member, up=True)

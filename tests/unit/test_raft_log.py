@@ -128,7 +128,7 @@ async def test_without_a_majority_a_write_fails_at_once_and_names_who_is_missing
     cluster.stop(3)
     log = cluster.logs[1]
     await within(3, lambda: bool(log.status().missing) or not log.status().connected)
-    await trio.sleep(max(0.0, 1.1 - (trio.current_time() - log._driver._started)))
+    await trio.sleep(max(0.0, 1.1 - (trio.current_time() - log._driver.links_awaited_since)))
     started = trio.current_time()
     with pytest.raises(NotProposed) as refusal:
         await log.commit(change(log, put("a")))
