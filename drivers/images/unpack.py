@@ -7,6 +7,7 @@ time, and containers are made of the same image again and again. Refuses to shif
 import errno
 import gzip
 import os
+import shutil
 import zlib
 from dataclasses import dataclass
 from functools import lru_cache
@@ -133,9 +134,15 @@ async def _unsquash(archive: Path, target: Path) -> None:
 async def _untar(archive: Path, kind: Format, target: Path) -> None:
     plain = await trio.to_thread.run_sync(inflate, archive) if kind.extension == ".tar.gz" else None
     excluded = _DEVICES if _in_user_namespace() else ()
-    argv = ("tar", "--no-auto-compress" if plain else kind.tar, *_ATTRIBUTES, *excluded, "-C", "/target", "-xf", "-")
+    option = "--no-auto-compress" if plain else _fastest(kind)
+    argv = ("tar", option, *_ATTRIBUTES, *excluded, "-C", "/target", "-xf", "-")
     async with await trio.open_file(plain.path if plain else archive, "rb") as source:
         await jail.run(*argv, stdin=source.fileno(), writes={"/target": target})
+
+
+def _fastest(kind: Format) -> str:
+    """The option of tar for a format. pigz reads what gzip has written in half the time or less."""
+    return "--use-compress-program=pigz" if kind.tar == "--gzip" and shutil.which("pigz", path=jail.PATH) else kind.tar
 
 
 async def _explain(error: DriverError, archive: Path, target: Path) -> DriverError:
