@@ -109,13 +109,13 @@ def own_interfaces() -> dict[str, Interface]:
 def filter_incoming(index: int, steps: Sequence[bytes]) -> None:
     """Makes a program of classic BPF the first filter of what comes from an interface of the daemon's own network
     namespace; what it returns is what happens to a frame. pyroute2 has no word for such a program. OSError."""
-    program = _attribute(_TCA_BPF_OPS_LEN, struct.pack("=H", len(steps))) + _attribute(_TCA_BPF_OPS, b"".join(steps))
-    options = _attribute(_TCA_OPTIONS, program + _attribute(_TCA_BPF_FLAGS, struct.pack("=I", _DIRECT_ACTION)))
+    program = attribute(_TCA_BPF_OPS_LEN, struct.pack("=H", len(steps))) + attribute(_TCA_BPF_OPS, b"".join(steps))
+    options = attribute(_TCA_OPTIONS, program + attribute(_TCA_BPF_FLAGS, struct.pack("=I", _DIRECT_ACTION)))
     queue = struct.pack("=4xiIII", index, _INGRESS, _INGRESS_PARENT, 0)
     first = struct.pack("=4xiIII", index, 1, _INGRESS, 1 << 16 | socket.htons(_ETH_P_ALL))
     with Kernel() as kernel:
-        _ask(kernel, _RTM_NEWQDISC, _REPLACE, queue + _attribute(_TCA_KIND, b"ingress\0"))
-        _ask(kernel, _RTM_NEWTFILTER, _REPLACE, first + _attribute(_TCA_KIND, b"bpf\0") + options)
+        _ask(kernel, _RTM_NEWQDISC, _REPLACE, queue + attribute(_TCA_KIND, b"ingress\0"))
+        _ask(kernel, _RTM_NEWTFILTER, _REPLACE, first + attribute(_TCA_KIND, b"bpf\0") + options)
 
 
 def further_names(index: int) -> list[bytes]:
@@ -136,13 +136,13 @@ def add_name(index: int, name: bytes) -> None:
 
 
 def _further_name(name: bytes) -> bytes:
-    return _attribute(_IFLA_PROP_LIST | _HAS_PARTS, _attribute(_IFLA_ALT_IFNAME, name + b"\0"))
+    return attribute(_IFLA_PROP_LIST | _HAS_PARTS, attribute(_IFLA_ALT_IFNAME, name + b"\0"))
 
 
 def settings(index: int) -> bytes:
     """Its flags and `_SETTINGS`, which the kernel leaves to it wherever it goes. OSError."""
     flags, link = _link(index)
-    return struct.pack("=I", flags) + b"".join(_attribute(kind, link[kind]) for kind in _SETTINGS if kind in link)
+    return struct.pack("=I", flags) + b"".join(attribute(kind, link[kind]) for kind in _SETTINGS if kind in link)
 
 
 def apply_settings(index: int, noted: bytes) -> None:
@@ -167,8 +167,8 @@ def reset(index: int, name: str, hwaddr: str = "", mtu: int = 0, *, is_up: bool 
 def move(index: int, namespace: int, name: str, number: int = 0) -> None:
     """Moves it into the network namespace of a descriptor, where it is down and has a name, and a `number` if one is
     given and free there. OSError."""
-    where = _attribute(_IFLA_NET_NS_FD, struct.pack("=I", namespace)) + _attribute(_IFLA_IFNAME, name.encode() + b"\0")
-    wish = _attribute(_IFLA_NEW_IFINDEX, struct.pack("=i", number)) if number else b""
+    where = attribute(_IFLA_NET_NS_FD, struct.pack("=I", namespace)) + attribute(_IFLA_IFNAME, name.encode() + b"\0")
+    wish = attribute(_IFLA_NEW_IFINDEX, struct.pack("=i", number)) if number else b""
     try:
         _order(_RTM_NEWLINK, index, where + wish)
     except OSError as error:
@@ -180,7 +180,7 @@ def move(index: int, namespace: int, name: str, number: int = 0) -> None:
 def _changes(index: int, wanted: dict[int, bytes]) -> bytes:
     """Drivers refuse what they do not know, even as it is."""
     _flags, link = _link(index)
-    return b"".join(_attribute(kind, value) for kind, value in wanted.items() if link.get(kind) != value)
+    return b"".join(attribute(kind, value) for kind, value in wanted.items() if link.get(kind) != value)
 
 
 def _link(index: int) -> tuple[int, dict[int, bytes]]:
@@ -206,7 +206,8 @@ def _ask(kernel: Kernel, kind: int, flags: int, body: bytes) -> bytes:
     return data[16:]
 
 
-def _attribute(kind: int, value: bytes) -> bytes:
+def attribute(kind: int, value: bytes) -> bytes:
+    """One part of a request."""
     return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
 
 
@@ -251,7 +252,7 @@ def _check(failed: int) -> None:
 def _read(links: Kernel, addresses: Kernel, most: int | None = None) -> list[Interface]:
     """By a socket for each question: one that was not heard to its end answers no other."""
     found: dict[int, Interface] = {}
-    every = bytes(16) + _attribute(_IFLA_EXT_MASK, struct.pack("=I", WHOLE))
+    every = bytes(16) + attribute(_IFLA_EXT_MASK, struct.pack("=I", WHOLE))
     for body in islice(_dump(links, _RTM_GETLINK, every, _RTM_NEWLINK), most):
         _, _, index, flags, _ = struct.unpack_from("=BxHiII", body)
         found[index] = _interface(flags, dict(_attributes(body, 16)))

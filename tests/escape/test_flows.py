@@ -1,22 +1,24 @@
 """Root in a container wants to keep what comes through a proxy with `nat` that is taken from it."""
 
 import sys
+import time
 from collections.abc import Iterator
 
 import pytest
 
 from tests.escape.conftest import Guest
-from tests.harness.daemons import within
+from tests.harness.daemons import unhurried, within
 from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
 
 _SEND = """
 import socket, sys
-host, port = sys.argv[1], int(sys.argv[2])
+host, first, last = sys.argv[1], int(sys.argv[2]), int(sys.argv[-1])
 with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as sender:
     sender.bind(("", 40000))
-    sender.sendto(b"marker", (host, port))
+    for port in range(first, last + 1):
+        sender.sendto(b"marker", (host, port))
 """
 
 
@@ -62,3 +64,16 @@ def test_a_sender_that_the_kernel_knows_is_led_there_no_more(
     networked.server.lxc("config", "device", "remove", networked.name, "goes")
     assert "dport=6000" in on_host(networked, "conntrack", "--dump", "--dst-nat")
     assert not arrives(networked, host, 5044)
+
+
+def test_connections_to_many_ports_hold_up_no_stop(networked: Guest) -> None:
+    """Root inside can make them itself, by the host's address. A daemon that starts waits for the same work."""
+    ports = {"listen": "udp:10.244.44.1:7000-8999", "connect": "udp:10.244.44.9:7000-8999"}
+    networked.plug(wide={"type": "proxy", "bind": "host", "nat": "true", **ports})
+    within(10, "it leads there", lambda: arrives(networked, "10.244.44.1", 7000))
+    on_host(networked, sys.executable, "-c", _SEND, "10.244.44.1", "7000", "8999")
+    assert on_host(networked, "conntrack", "--dump", "--dst-nat").count("sport=40000") >= 2000
+    began = time.monotonic()
+    networked.power("stop")
+    assert time.monotonic() - began < unhurried(5)
+    assert "sport=40000" not in on_host(networked, "conntrack", "--dump", "--dst-nat")
