@@ -9,7 +9,7 @@ from lxdnode.api.types.certificates import Certificate, CertificatePut, Certific
 from lxdnode.node.certificates import rules
 from lxdnode.node.certificates.records import CERTIFICATES
 from lxdnode.node.certificates.records import Certificate as Record
-from lxdnode.node.errors import Forbidden, Invalid
+from lxdnode.node.errors import Invalid
 from lxdnode.node.store.documents import Draft
 
 
@@ -26,12 +26,15 @@ async def list_certificates(call: Call) -> Response:
 async def add_certificate(call: Call) -> Response:
     """Trusts a certificate: the one in the body, else the caller's own. Untrusted callers need the trust password."""
     body = await call.json(CertificatesPost)
-    if not call.caller.trusted and not await call.parts.configuration.admits(body.password):
-        raise Forbidden()
+    check = await call.parts.configuration.admit(body.password, is_trusted=call.caller.trusted)
     rules.check_type(body.type)
     der, name = _presented(call, body)
-    fingerprint = await call.transact(lambda draft: rules.add(draft, der, name))
-    return created(_url(fingerprint))
+
+    def add(draft: Draft) -> str:
+        check(draft)
+        return rules.add(draft, der, name)
+
+    return created(_url(await call.transact(add)))
 
 
 def _presented(call: Call, body: CertificatesPost) -> tuple[bytes, str]:

@@ -81,11 +81,12 @@ async def show_status(call: Call) -> Response:
 async def accept_member(call: Call) -> Response:
     """Lets a server join that is trusted or knows the trust password; it shows the key that it will have here."""
     joiner = await call.json(Joiner)
-    if not call.caller.trusted and not await call.parts.configuration.admits(joiner.password):
-        raise Forbidden()
+    # The key of an unfinished join does not count: it could renew that for ever.
+    is_trusted = call.caller.trusted if call.caller.member is None else call.node.trust.is_client(call.caller.peer)
+    check = await call.parts.configuration.admit(joiner.password, is_trusted=is_trusted)
     if not call.caller.peer.certificate:
         raise Forbidden("a joining server must show its certificate")
-    return sync(await call.parts.cluster.accept(joiner, call.caller.peer.certificate))
+    return sync(await call.parts.cluster.accept(joiner, call.caller.peer.certificate, check))
 
 
 @route("GET", "/internal/cluster/digest")

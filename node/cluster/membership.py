@@ -103,8 +103,9 @@ class Membership:
 
     # Joining: the cluster's side
 
-    async def accept(self, joiner: Joiner, certificate: bytes) -> Accepted:
-        """Lets a server in: one transaction with its document and its parts of pools and networks."""
+    async def accept(self, joiner: Joiner, certificate: bytes, check: Callable[[View], None]) -> Accepted:
+        """Lets a server in: one transaction with its document and its parts of pools and networks. `check` may
+        refuse it."""
         node = self._node
         check_entities(joiner)
         check_certificate(certificate)
@@ -112,6 +113,7 @@ class Membership:
         await self._endpoints.part_keys()
 
         def rule(draft: Draft) -> Accepted:
+            check(draft)
             wanted = Member(
                 proves_of=0 if joiner.proves else -1,
                 number=0,

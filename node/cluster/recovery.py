@@ -88,7 +88,7 @@ class Recovery:
     def held(self, name: str) -> list[str]:
         """What a removal by force of a member gives up, in the same words. NotFound."""
         view = self._node.store.view()
-        number = rules.named(view, name).number
+        number = (rules.joining(view, name) or rules.named(view, name)).number
         return [words for words, member in _inventory(view) if member == number]
 
     async def recover(self) -> Renewed:

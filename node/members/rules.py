@@ -226,6 +226,11 @@ def unfinished_joins(view: View, fingerprint: str) -> list[int]:
     return [other.number for other in found if other.phase == "joining"]
 
 
+def joining(view: View, name: str) -> Member | None:
+    """The server of that name which was let in, and has not become a member yet."""
+    return next((one for _id, one in view.all(MEMBERS) if one.phase == "joining" and one.name == name), None)
+
+
 def forget_vote(draft: Draft, number: int) -> None:
     """Records that a member lost its store, and so whom it voted for: it has no vote until it is a member again."""
     known = _known(draft, number)

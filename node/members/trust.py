@@ -142,7 +142,7 @@ class Trust:
             return (
                 Caller(peer=peer, trusted=True, author=f"login:{user}", login=self._logins.revision) if user else None
             )
-        if not peer.fingerprint or not self._is_client(peer):
+        if not peer.fingerprint or not self.is_client(peer):
             return None
         return Caller(peer=peer, trusted=True, author=f"certificate:{peer.fingerprint}")
 
@@ -204,7 +204,8 @@ class Trust:
         removed = (member for _id, member in self._store.view().all(MEMBERS) if member.phase == "removed")
         return max((member.number for member in removed if member.fingerprint == fingerprint), default=0)
 
-    def _is_client(self, peer: Peer) -> bool:
+    def is_client(self, peer: Peer) -> bool:
+        """Whether its certificate is among the trusted ones, and valid now."""
         if not peer.signed or self._store.view().get(CERTIFICATES, peer.fingerprint) is None:
             return False
         certificate = x509.load_der_x509_certificate(peer.certificate)

@@ -9,7 +9,7 @@ from typing import Any
 
 import trio
 
-from lxdnode.node.errors import Invalid
+from lxdnode.node.errors import Forbidden, Invalid
 from lxdnode.node.members.rules import is_clustered, move
 from lxdnode.node.node import Node
 from lxdnode.node.server.endpoints import Listener
@@ -24,8 +24,8 @@ from lxdnode.node.settings.keys import (
     on_loopback,
     with_port,
 )
-from lxdnode.node.settings.settings import effective
-from lxdnode.node.store.documents import Draft
+from lxdnode.node.settings.settings import effective, value_of
+from lxdnode.node.store.documents import Draft, View
 
 
 class Configuration:
@@ -87,10 +87,20 @@ class Configuration:
         if changed & {ADDRESS, CLUSTER_ADDRESS} and is_clustered(draft):
             move(draft, member, rules.advertised(effective(draft, member)))
 
-    async def admits(self, password: str) -> bool:
-        """Whether a client may add itself with this trust password; never when none is set."""
+    async def admit(self, password: str, *, is_trusted: bool) -> Callable[[View], None]:
+        """Forbidden unless a client is trusted or has the trust password. Returns a check for the rule that lets it in:
+        this member may not have heard yet that there is another password."""
+        if is_trusted:
+            return lambda _view: None
         stored = self._node.settings.get(PASSWORD)
-        return bool(stored) and await trio.to_thread.run_sync(matches_password, stored, password)
+        if not stored or not await trio.to_thread.run_sync(matches_password, stored, password):
+            raise Forbidden
+
+        def check(view: View) -> None:
+            if value_of(view, self._node.member, PASSWORD) != stored:
+                raise Forbidden
+
+        return check
 
 
 def _check_free(address: str, own: str) -> None:

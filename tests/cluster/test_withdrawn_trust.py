@@ -1,16 +1,19 @@
 """Whose trust ended while a server was away: that server does not know it when it starts."""
 
+import json
 import signal
 import subprocess
 import sys
+import time
 from base64 import b64encode
 from pathlib import Path
 
 import pytest
 
 from lxdnode.node.wire.keypair import make, save
+from lxdnode.raft.transaction import LEVEL
 from tests.cluster.conftest import host_of
-from tests.harness.daemons import Cluster, within
+from tests.harness.daemons import PASSWORD, Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
 
@@ -29,6 +32,19 @@ stream.sendall(b"GET /1.0 HTTP/1.1\\r\\nhost: l\\r\\n\\r\\n")
 print("asked", flush=True)
 print(stream.recv(65536).decode())
 """
+POST = """
+import http.client, ssl, sys
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+context.load_cert_chain(sys.argv[2] + "/client.crt", sys.argv[2] + "/client.key")
+connection = http.client.HTTPSConnection(sys.argv[1], context=context)
+connection.connect()
+print("connected", flush=True)
+sys.stdin.readline()
+connection.request("POST", sys.argv[3], sys.argv[4])
+print(connection.getresponse().status)
+"""
+ACCEPT = "/internal/cluster/accept"
 
 
 def test_a_client_that_was_distrusted_meanwhile_is_a_stranger(cluster: Cluster, tmp_path: Path) -> None:
@@ -53,3 +69,63 @@ def test_a_client_that_was_distrusted_meanwhile_is_a_stranger(cluster: Cluster, 
                 member.signal(signal.SIGCONT)
         assert '"auth":"untrusted"' in client.communicate(timeout=20)[0]
     away.wait_ready()
+
+
+def _post(member: Daemon, keys: Path, path: str, body: object) -> "subprocess.Popen[str]":
+    """A client on the member's own host that has connected. It asks at its first input, and prints the status."""
+    argv = [*host_of(member).enter, sys.executable, "-c", POST, member.address, str(keys), path, json.dumps(body)]
+    client = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    assert client.stdout is not None and client.stdout.readline() == "connected\n"
+    return client
+
+
+def _joiner(name: str, password: str) -> dict[str, object]:
+    values = [["storage-pool", "default", "source", ""]]
+    return {"name": name, "address": f"{name}:8443", "password": password, "level": LEVEL, "member_config": values}
+
+
+def _status(client: "subprocess.Popen[str]") -> int:
+    return int(client.communicate(timeout=40)[0])
+
+
+def test_a_server_that_never_ends_its_join_does_not_renew_it_by_itself(cluster: Cluster, tmp_path: Path) -> None:
+    """Its key is trusted meanwhile, so it stayed for ever, whatever the password became."""
+    save(tmp_path, "client", make())
+    assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner("again", PASSWORD))) == 200
+    assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner("again", ""))) == 403
+    assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner("again", PASSWORD))) == 200
+
+
+@pytest.mark.parametrize("options", [(), ("--force",)])
+def test_a_server_that_never_ends_its_join_can_be_removed(
+    cluster: Cluster, tmp_path: Path, options: tuple[str, ...]
+) -> None:
+    save(tmp_path, "client", make())
+    name = f"ghost{len(options)}"
+    assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner(name, PASSWORD))) == 200
+    given = (cluster[1].directory / "cluster.key").read_text()
+    cluster[1].command("cluster", "remove", name, *options)
+    assert ((cluster[1].directory / "cluster.key").read_text() != given) == bool(options)
+    assert _status(_post(cluster[1], tmp_path, "/1.0/profiles", {"name": name})) == 403
+
+
+@pytest.mark.parametrize("path", ["/1.0/certificates", ACCEPT])
+def test_a_former_password_lets_nobody_in_at_a_member_that_is_behind(
+    cluster: Cluster, tmp_path: Path, path: str
+) -> None:
+    save(tmp_path, "client", make())
+    leader = cluster.leader()
+    number = 1 if leader is not cluster[1] else 2
+    cluster[number].get("/1.0/profiles")  # It knows the password now.
+    client = _post(cluster[number], tmp_path, path, _joiner("late", PASSWORD) | {"type": "client"})
+    assert client.stdin is not None
+    cluster.switch.cut(number)
+    try:
+        leader.patch("/1.0", {"config": {"core.trust_password": "another"}})
+        print(file=client.stdin, flush=True)
+        time.sleep(0.3)
+    finally:
+        cluster.switch.heal(number)
+        status = _status(client)
+        leader.patch("/1.0", {"config": {"core.trust_password": PASSWORD}})
+    assert status in (403, 503)
