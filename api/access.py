@@ -25,6 +25,7 @@ GUEST = "x-lxd-node-guest"
 LOGIN = "x-lxd-node-login"
 """Which secret signs that client's login."""
 OWN = frozenset({AUTHOR, GUEST, LOGIN})
+_FOR_PAGES = "not authorized: a page needs a trusted certificate, and its origin in core.https_allowed_origin"
 
 
 class Judge(Protocol):
@@ -53,12 +54,21 @@ def identity_headers(caller: Caller) -> list[tuple[bytes, bytes]]:
     return headers if caller.trusted else [*headers, (GUEST.encode(), b"1")]
 
 
+def is_of_another_site(headers: Mapping[bytes, bytes]) -> bool:
+    """Whether a browser asks for a page that is not this server's, or of a proxy in front of it. Libraries for
+    websockets send an origin too: the server's own, or one with a scheme that no page has."""
+    origin = headers.get(b"origin")
+    if origin is None or origin.startswith((b"ws://", b"wss://")) or headers.get(b"sec-fetch-site") == b"same-origin":
+        return False
+    return origin != b"https://" + headers.get(b"host", b"")
+
+
 def admit(caller: Caller, headers: Mapping[str, str], guest: bool) -> None:
     """Forbidden unless the caller is trusted, or the route is open and the client does not think that it is trusted."""
     if caller.trusted:
         return
     if not guest or headers.get("x-lxd-authenticated"):
-        raise Forbidden
+        raise Forbidden(_FOR_PAGES) if "origin" in headers else Forbidden()
 
 
 # Slots.

@@ -31,6 +31,7 @@ from quart.wrappers import Response
 from quart.wrappers.response import DataBody
 
 from lxdnode.api import responses
+from lxdnode.api.access import is_of_another_site
 from lxdnode.api.app import App
 from lxdnode.api.forward import tunnel, websocket_owner
 from lxdnode.api.listener import DRAIN_SECONDS, Connection
@@ -200,7 +201,9 @@ class Protocol(H11Protocol):
 
     async def stream_send(self, event: StreamEvent) -> None:
         """A websocket says here that it ended in order, and not that its connection broke: hypercorn calls both
-        abnormal when the client was first."""
+        abnormal when the client was first. It also follows a refusal that was broken off with a second answer."""
+        if isinstance(event, StreamResponse) and self.connection.h11_connection.our_state is not h11.SEND_RESPONSE:
+            raise trio.BrokenResourceError("the client has gone during the answer")
         if isinstance(event, StreamClosed) or (isinstance(event, StreamResponse) and event.status_code == 101):
             self._answered.set()
         if isinstance(event, StreamClosed) and isinstance(self.stream, WSStream):
@@ -219,7 +222,8 @@ class Protocol(H11Protocol):
     def _scope(self, request: h11.Request) -> dict[str, Any]:
         path, _, query = bytes(request.target).partition(b"?")
         # Routes are found by a name that can be one: a client's may hold anything, and nobody asks for it.
-        raw = [_HOST, *(header for header in request.headers if header[0] != b"host")]
+        left_out = (b"host",) if is_of_another_site(dict(request.headers)) else (b"host", b"origin")
+        raw = [_HOST, *(header for header in request.headers if header[0] not in left_out)]
         state = self.connection_state
         return {
             "type": "http",

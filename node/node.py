@@ -104,7 +104,7 @@ class Node:
     @cached_property
     def trust(self) -> Trust:
         """The judge of callers."""
-        return Trust(self.store, self.logins)
+        return Trust(self.store, self.settings, self.logins)
 
     @cached_property
     def logins(self) -> Logins:

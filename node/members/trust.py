@@ -124,12 +124,14 @@ class Logins:
 class Trust:
     """Judges connections by what this member has applied: no barrier, so that nobody waits for it."""
 
-    def __init__(self, store: Store, logins: Logins) -> None:
+    def __init__(self, store: Store, settings: Settings, logins: Logins) -> None:
         self._store = store
+        self._settings = settings
         self._logins = logins
 
     def judge(self, peer: Peer, headers: Mapping[str, str]) -> Caller | None:
-        """The trusted caller behind a connection, or None. `headers` has lower-case names."""
+        """The trusted caller behind a connection, or None. `headers` has lower-case names; `origin` is among them only
+        when a page of another site asks."""
         member = self.member_of(peer.fingerprint) if peer.fingerprint else 0
         if member:
             return Caller(peer=peer, trusted=True, author=f"member:{member}", member=member)
@@ -137,6 +139,8 @@ class Trust:
             return None
         if peer.kind == "unix":
             return Caller(peer=peer, trusted=True, author=f"unix:{peer.uid}")
+        if "origin" in headers and self._settings.get("core.https_allowed_origin") not in ("*", headers["origin"]):
+            return None  # A browser shows its certificate for whichever page asks.
         if self._logins.decide(headers):
             user = self._logins.user(headers)
             return (

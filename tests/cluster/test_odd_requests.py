@@ -3,6 +3,7 @@ makes an error of the server's."""
 
 import json
 import re
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from lxdnode.api import routes
 from lxdnode.api.route import Route
 from tests.harness.daemons import Daemon
+from tests.harness.namespaces import run
 
 pytestmark = pytest.mark.slow
 
@@ -90,3 +92,24 @@ def test_odd_requests_are_refused_in_words(odd: Daemon, route: Route) -> None:
             data = json.dumps(odd.get(f"{operation}/wait?timeout=10")["err"]).encode()
         assert not OURS.search(data.decode(errors="replace")), (status, path[:80], (body or b"")[:80], data[:300])
     assert odd.output()[before:].partition("Traceback")[2][-1000:] == ""
+
+
+_HANG_UP = """
+import socket, ssl, sys
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+for _ in range(50):
+    with context.wrap_socket(socket.create_connection((sys.argv[1], 8443))) as stream:
+        stream.sendall(
+            b"GET /1.0/events HTTP/1.1\\r\\nhost: a\\r\\nconnection: Upgrade\\r\\nupgrade: websocket\\r\\n"
+            b"sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\\r\\nsec-websocket-version: 13\\r\\n\\r\\n"
+        )
+"""
+
+
+def test_a_stranger_who_hangs_up_on_the_refusal_of_a_websocket_leaves_no_traceback(server: Daemon) -> None:
+    assert server.host is not None
+    before = len(server.output())
+    run(*server.host.enter, sys.executable, "-c", _HANG_UP, server.address.partition(":")[0])
+    server.get("/1.0")
+    assert "Traceback" not in server.output()[before:]

@@ -1,0 +1,54 @@
+"""A page of another site has a browser ask the daemon, with the trusted certificate that is in that browser."""
+
+import json
+from base64 import b64encode
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from lxdnode.node.wire.keypair import make, save
+from tests.cluster.test_server import curl
+from tests.harness.daemons import Daemon
+
+pytestmark = pytest.mark.slow
+
+Browser = Callable[..., int]
+_UPGRADE = (
+    "Connection: Upgrade",
+    "Upgrade: websocket",
+    "Sec-WebSocket-Version: 13",
+    f"Sec-WebSocket-Key: {'A' * 22}==",
+)
+
+
+@pytest.fixture
+def browser(server: Daemon, tmp_path: Path) -> Iterator[Browser]:
+    """Asks for a path with some headers, and gives the status. With `adds` it wants another certificate trusted."""
+    save(tmp_path, "browser", pair := make())
+    server.post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
+
+    def ask(path: str, *headers: str, adds: bool = False) -> int:
+        body = ["-d", json.dumps({"type": "client", "certificate": b64encode(make().der).decode()})] if adds else []
+        argv = [*(f"-H{header}" for header in headers), *body, f"https://{server.address}{path}"]
+        return curl(server, *argv, pair=(tmp_path / "browser.crt", tmp_path / "browser.key"))[0]
+
+    yield ask
+    server.patch("/1.0", {"config": {"core.https_allowed_origin": ""}})
+
+
+@pytest.mark.parametrize("allowed", ["", "https://ui.example"])
+def test_it_is_a_stranger(server: Daemon, browser: Browser, allowed: str) -> None:
+    server.patch("/1.0", {"config": {"core.https_allowed_origin": allowed}})
+    for origin in ("https://evil.example", "null", f"http://{server.address}", "https://ui.example.evil.example"):
+        assert browser("/1.0/certificates", f"Origin: {origin}", "Content-Type: text/plain", adds=True) == 403
+        assert browser("/1.0/events", f"Origin: {origin}", *_UPGRADE) == 403
+
+
+def test_the_allowed_page_and_libraries_are_trusted(server: Daemon, browser: Browser) -> None:
+    for origin in (f"https://{server.address}", "wss://whatever"):
+        assert browser("/1.0/profiles", f"Origin: {origin}") == 200
+    assert browser("/1.0/profiles", "Origin: https://proxy.example", "Sec-Fetch-Site: same-origin") == 200
+    for allowed in ("https://ui.example", "*"):
+        server.patch("/1.0", {"config": {"core.https_allowed_origin": allowed}})
+        assert browser("/1.0/certificates", "Origin: https://ui.example", adds=True) == 201
