@@ -197,6 +197,8 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
         """Time has come to `now`: campaign, commit, apply, fall back, send heartbeats, whatever is due."""
         _Clock.now = now
         led = self.is_leader
+        if not led:
+            self._flight.clear()  # those entries may be cut, and then no answer ever lands them
         self.doTick(0)
         if led and not self.is_leader:
             self.postpone_election(now)  # else its deadline is from long ago and it campaigns at once

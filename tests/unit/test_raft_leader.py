@@ -2,7 +2,7 @@
 
 import pytest
 
-from lxdnode.raft.transaction import LEVEL, Members, encode, pack
+from lxdnode.raft.transaction import LEVEL, Members, Put, encode, pack
 from tests.harness.changes import member_put, raise_counter, transaction
 from tests.harness.lone import Lone
 from tests.harness.simulation import World
@@ -60,6 +60,36 @@ def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
     assert world.leader() not in (None, leader)
     world.run(120)
     assert len(leader.running._outbox) <= 1000
+
+
+@pytest.mark.parametrize(("before", "after"), [(5, 0), (0, 6)])
+def test_who_leads_again_awaits_no_answers_to_entries_that_were_cut(before: int, after: int) -> None:
+    """They would count as in flight for ever, and leave no room for others. No link breaks: that forgets them too."""
+    world = World(seed=1)
+    leader = world.lead(3)
+    others = [number for number in world.members if number != leader.number]
+
+    def write(count: int, size: int) -> None:
+        for _ in range(count):
+            put = Put("texts", "", "one", bytes(size))
+            world.propose(leader.number, transaction(leader.running.state, leader.number, writes=(put,)), 1)
+            world.run(0.01)
+
+    world.run(0.2)
+    for other in others:
+        world.cut_one_way(leader.number, other)
+        world.cut_one_way(other, leader.number)
+    write(20, 10)
+    write(before, 450_000)
+    world.run(1.8)
+    world.heal()
+    world.run(2)
+    second = world.leader()
+    assert second is not None and second is not leader
+    second.running.election.hand_over(world.now, {leader.number})
+    assert world.run(1, lambda: world.leader() is leader)
+    write(after, 450_000)
+    world.commit(others[0], raise_counter(leader.running.state, others[0], "after"))
 
 
 def test_who_has_lost_its_vote_leads_until_the_last_voter_knows_of_it() -> None:
