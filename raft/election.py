@@ -9,6 +9,7 @@ from lxdnode.raft.guard import Guard
 from lxdnode.raft.journal import Journal
 
 HAND_OVER_LIMIT = 2.0  # seconds without proposals; then this member goes on leading
+VOTE_LIMIT = 10.0  # seconds that an election is given at most, for disks that are slow to write votes
 
 
 class Election:
@@ -33,6 +34,8 @@ class Election:
         self._asked_by_leader = False
         self._heir: tuple[int, float] | None = None
         self._asked_heir = 0  # the last one
+        self._writing_since: float | None = None  # term and vote
+        self._patient_until = float("-inf")
         self.barred = False  # removed, or unable to apply what is committed
 
     @property
@@ -54,6 +57,7 @@ class Election:
         return len(journal.members.voters) % 2 == 1 and self.own in journal.members_at(journal.commit).voters
 
     def check(self, now: float, linked: Collection[int]) -> None:
+        self._time_disk(now)
         if self._core.is_leader:
             # Its disk hangs, and the log in its memory would grow without end; or it leads for want of another.
             if self._heir is None and (self._core.is_stuck(self.own) or self.own not in self._journal.members.voters):
@@ -70,6 +74,16 @@ class Election:
         elif not self._is_backed():
             self._ask(now)
 
+    def _time_disk(self, now: float) -> None:
+        """The others may need as long for their votes as this member did. Who began another election before those
+        have come would end this one, and so on for ever."""
+        if self._writing_since is not None:
+            self._patient_until = now + min(2 * (now - self._writing_since), VOTE_LIMIT)
+        if self._journal.settled:
+            self._writing_since = None
+        elif self._writing_since is None:
+            self._writing_since = now
+
     def _is_backed(self) -> bool:
         alone = self._journal.members.voters == (self.own,)
         return alone or self._backed_in == self._core.term or "pre_vote" in self._off
@@ -77,6 +91,8 @@ class Election:
     def _ask(self, now: float) -> None:
         """Dissertation 9.6: ask whether an election could be won before raising the term."""
         self._core.postpone_election(now)
+        if now < self._patient_until:
+            return
         self._asked_in, self._promises = self._core.term, {self.own}
         question = {"last_log_index": self._journal.last, "last_log_term": self._journal.last_term}
         for member in self._journal.members.voters:

@@ -92,6 +92,18 @@ def test_who_leads_again_awaits_no_answers_to_entries_that_were_cut(before: int,
     world.commit(others[0], raise_counter(leader.running.state, others[0], "after"))
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_voters_whose_disks_are_all_slow_elect_a_leader(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A vote takes longer to be written than a candidate waits for it otherwise."""
+    world = World(seed)
+    leader = world.lead(5)
+    world.run(1)
+    monkeypatch.setattr(world, "disk_delay", lambda _disk: world.chance.uniform(1.2, 1.8))
+    world.kill(leader.number, power=False)
+    world.start(leader.number)
+    assert world.run(30, lambda: any(member.running.core.established for member in world.members.values()))
+
+
 def test_who_has_lost_its_vote_leads_until_the_last_voter_knows_of_it() -> None:
     """That one led, and a power cut took the entry from its disk: it cannot be elected by who has the entry."""
     lone = _demoted((2,))
