@@ -63,6 +63,12 @@ def is_of_another_site(headers: Mapping[bytes, bytes]) -> bool:
     return origin != b"https://" + headers.get(b"host", b"")
 
 
+def is_embedded(headers: Mapping[bytes, bytes]) -> bool:
+    """Whether a page of another site wants the answer as a script, a style or a picture. No origin is named then."""
+    is_foreign = headers.get(b"sec-fetch-site") in (b"cross-site", b"same-site")
+    return is_foreign and headers.get(b"sec-fetch-mode") == b"no-cors" and b"origin" not in headers
+
+
 def admit(caller: Caller, headers: Mapping[str, str], guest: bool) -> None:
     """Forbidden unless the caller is trusted, or the route is open and the client does not think that it is trusted."""
     if caller.trusted:

@@ -31,7 +31,7 @@ from quart.wrappers import Response
 from quart.wrappers.response import DataBody
 
 from lxdnode.api import responses
-from lxdnode.api.access import is_of_another_site
+from lxdnode.api.access import is_embedded, is_of_another_site
 from lxdnode.api.app import App
 from lxdnode.api.forward import tunnel, websocket_owner
 from lxdnode.api.listener import DRAIN_SECONDS, Connection
@@ -222,8 +222,11 @@ class Protocol(H11Protocol):
     def _scope(self, request: h11.Request) -> dict[str, Any]:
         path, _, query = bytes(request.target).partition(b"?")
         # Routes are found by a name that can be one: a client's may hold anything, and nobody asks for it.
-        left_out = (b"host",) if is_of_another_site(dict(request.headers)) else (b"host", b"origin")
+        sent = dict(request.headers)
+        left_out = (b"host",) if is_of_another_site(sent) else (b"host", b"origin")
         raw = [_HOST, *(header for header in request.headers if header[0] not in left_out)]
+        if is_embedded(sent):
+            raw.append((b"origin", b"null"))
         state = self.connection_state
         return {
             "type": "http",

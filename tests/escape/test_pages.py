@@ -52,3 +52,11 @@ def test_the_allowed_page_and_libraries_are_trusted(server: Daemon, browser: Bro
     for allowed in ("https://ui.example", "*"):
         server.patch("/1.0", {"config": {"core.https_allowed_origin": allowed}})
         assert browser("/1.0/certificates", "Origin: https://ui.example", adds=True) == 201
+
+
+def test_it_does_not_have_a_file_as_its_script(browser: Browser) -> None:
+    """For a script, a style or a picture a browser names no origin. The page can read what such a file sets."""
+    for site in ("cross-site", "same-site"):
+        assert browser("/1.0/profiles", f"Sec-Fetch-Site: {site}", "Sec-Fetch-Mode: no-cors") == 403
+        assert browser("/1.0/profiles", f"Sec-Fetch-Site: {site}", "Sec-Fetch-Mode: navigate") == 200  # a link
+    assert browser("/1.0/profiles", "Sec-Fetch-Site: same-origin", "Sec-Fetch-Mode: no-cors") == 200
