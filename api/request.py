@@ -18,6 +18,7 @@ from lxdnode.api.access import Slot
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed, TooLarge
 from lxdnode.node.members.callers import Caller
 from lxdnode.node.members.rules import targeted
+from lxdnode.node.members.trust import check_lasts
 from lxdnode.node.parts import Parts
 from lxdnode.node.store.documents import Draft, View
 
@@ -332,8 +333,13 @@ class Call:
 
     async def transact(self, rule: Callable[[Draft], T], *, waits: bool = False) -> T:
         """Commits what `rule` writes on behalf of the caller (see `Store.transact`)."""
+
+        def checked(draft: Draft) -> T:
+            check_lasts(self.caller, draft)
+            return rule(draft)
+
         return await self.node.store.transact(
-            rule, author=self.caller.author, request=self.request, transaction=self.transaction, waits=waits
+            checked, author=self.caller.author, request=self.request, transaction=self.transaction, waits=waits
         )
 
     async def view(self) -> View:

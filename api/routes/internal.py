@@ -11,6 +11,8 @@ from lxdnode.api.route import route
 from lxdnode.node.cluster import status
 from lxdnode.node.errors import Forbidden, NotFound, Unavailable
 from lxdnode.node.members.joiner import Joiner
+from lxdnode.node.members.trust import check_lasts
+from lxdnode.node.store.documents import View
 from lxdnode.node.wire.keypair import check
 
 _KEPT_LIMIT = 4.0
@@ -86,7 +88,12 @@ async def accept_member(call: Call) -> Response:
     check = await call.parts.configuration.admit(joiner.password, is_trusted=is_trusted)
     if not call.caller.peer.certificate:
         raise Forbidden("a joining server must show its certificate")
-    return sync(await call.parts.cluster.accept(joiner, call.caller.peer.certificate, check))
+
+    def check_both(view: View) -> None:
+        check_lasts(call.caller, view)
+        check(view)
+
+    return sync(await call.parts.cluster.accept(joiner, call.caller.peer.certificate, check_both))
 
 
 @route("GET", "/internal/cluster/digest")

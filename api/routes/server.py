@@ -1,6 +1,5 @@
 """/ and /1.0: what this server is, and its configuration (spec/rest.md 2)."""
 
-from collections.abc import Mapping
 from typing import Any
 
 from quart.wrappers import Response
@@ -13,8 +12,11 @@ from lxdnode.api.route import route
 from lxdnode.api.types.server import Memory, Processors, ServerPut, ServerResources, Socket
 from lxdnode.api.types.storage import Inodes, Resources, Space
 from lxdnode.drivers.host import hardware
+from lxdnode.node.members.trust import check_lasts
 from lxdnode.node.server.description import environment
 from lxdnode.node.settings.keys import render
+from lxdnode.node.settings.settings import effective
+from lxdnode.node.store.documents import View
 
 
 @route("ANY", "/", guest=True)
@@ -90,8 +92,9 @@ async def _change(call: Call, replace: bool) -> Response:
     if (target := call.other_target(await call.view())) is not None:
         return forward(call, target)
 
-    def check(old: Mapping[str, str]) -> None:
-        call.match(etag_of(render(old)))
+    def check(view: View) -> None:
+        check_lasts(call.caller, view)
+        call.match(etag_of(render(effective(view, call.node.member))))
 
     call.match_early(etag_of(render(call.node.settings.all())))
     await call.parts.configuration.change(

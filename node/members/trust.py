@@ -14,12 +14,13 @@ from cryptography import x509
 
 from lxdnode.drivers.config import InvalidKey
 from lxdnode.node.certificates.records import CERTIFICATES
-from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.errors import Forbidden, NodeError, Unavailable
 from lxdnode.node.members.callers import Caller, Peer
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.settings import logins as rules
 from lxdnode.node.settings.keys import SERVER_KEYS
 from lxdnode.node.settings.settings import Settings
+from lxdnode.node.store.documents import View
 from lxdnode.node.store.store import Store
 from lxdnode.node.wire import web
 from lxdnode.node.wire.proxies import Proxies
@@ -155,12 +156,9 @@ class Trust:
         a certificate ends no session: it would end the shell of who works for long."""
         if self._has_lost_membership(caller):  # It may have named any author.
             return False
-        kind, _, name = caller.author.partition(":")
-        if kind == "certificate":
-            return self._store.view().get(CERTIFICATES, name) is not None
-        if kind == "login":
-            return caller.login == self._logins.revision
-        return kind != "member" or self.member_of(caller.peer.fingerprint) != 0
+        if caller.author.startswith("member:"):
+            return self.member_of(caller.peer.fingerprint) != 0
+        return not _has_ended(caller, self._store.view())
 
     def may_send(self, caller: Caller) -> bool:
         """Whether a request goes on that has waited for its slot or its body. A member that passes one on judges its
@@ -215,6 +213,20 @@ class Trust:
         certificate = x509.load_der_x509_certificate(peer.certificate)
         now = datetime.datetime.now(datetime.UTC)
         return certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc
+
+
+def check_lasts(caller: Caller, view: View) -> None:
+    """For a rule that writes for a client: Forbidden when its trust has ended. The member that has let it in may not
+    have heard of that, and the log checks only what a rule has read."""
+    if caller.member is None and _has_ended(caller, view):
+        raise Forbidden
+
+
+def _has_ended(caller: Caller, view: View) -> bool:
+    kind, _, name = caller.author.partition(":")
+    if kind == "certificate":
+        return view.get(CERTIFICATES, name) is None
+    return kind == "login" and caller.login != rules.secret(view)[1]
 
 
 def _macaroons() -> ModuleType:

@@ -42,11 +42,11 @@ class Configuration:
         author: str,
         request: str,
         transaction: str | None = None,
-        check: Callable[[Mapping[str, str]], None] = lambda _old: None,
+        check: Callable[[View], None] = lambda _view: None,
     ) -> None:
         """Changes all of the configuration (`replace`), or the given keys, and acts on it. An address that cannot be
         bound, or that no member could reach, changes nothing. `transaction`: as of `Store.transact`. `check` gets
-        the settings that the change is based on, and may refuse it."""
+        the documents that the change is based on, and may refuse it."""
         password = values.get(PASSWORD)
         hashed = (
             await trio.to_thread.run_sync(hash_password, password) if isinstance(password, str) and password else ""
@@ -54,7 +54,7 @@ class Configuration:
         stored = rules.check(values, hashed)
 
         def rule(draft: Draft) -> None:
-            check(effective(draft, self._node.member))
+            check(draft)
             self._write(draft, values, hashed, replace)
 
         async with self._node.locks.hold("configuration", request), self._listening(stored, replace):

@@ -41,7 +41,7 @@ connection = http.client.HTTPSConnection(sys.argv[1], context=context)
 connection.connect()
 print("connected", flush=True)
 sys.stdin.readline()
-connection.request("POST", sys.argv[3], sys.argv[4])
+connection.request(sys.argv[5], sys.argv[3], sys.argv[4])
 print(connection.getresponse().status)
 """
 ACCEPT = "/internal/cluster/accept"
@@ -71,10 +71,10 @@ def test_a_client_that_was_distrusted_meanwhile_is_a_stranger(cluster: Cluster, 
     away.wait_ready()
 
 
-def _post(member: Daemon, keys: Path, path: str, body: object) -> "subprocess.Popen[str]":
+def _post(member: Daemon, keys: Path, path: str, body: object, method: str = "POST") -> "subprocess.Popen[str]":
     """A client on the member's own host that has connected. It asks at its first input, and prints the status."""
     argv = [*host_of(member).enter, sys.executable, "-c", POST, member.address, str(keys), path, json.dumps(body)]
-    client = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    client = subprocess.Popen([*argv, method], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert client.stdout is not None and client.stdout.readline() == "connected\n"
     return client
 
@@ -129,3 +129,26 @@ def test_a_former_password_lets_nobody_in_at_a_member_that_is_behind(
         status = _status(client)
         leader.patch("/1.0", {"config": {"core.trust_password": PASSWORD}})
     assert status in (403, 503)
+
+
+@pytest.mark.parametrize("path", ["/1.0/certificates", ACCEPT, "/1.0"])
+def test_a_distrusted_client_does_not_let_itself_in_again_at_a_member_that_is_behind(
+    cluster: Cluster, tmp_path: Path, path: str
+) -> None:
+    """What it asked there was committed after the end of its trust, and counted on all members."""
+    save(tmp_path, "client", pair := make())
+    leader = cluster.leader()
+    number = 1 if leader is not cluster[1] else 2
+    cluster[number].post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
+    another = {"type": "client", "certificate": b64encode(make().der).decode()}
+    body = _joiner("back", "") | another | {"config": {"core.trust_password": "its own"}}
+    client = _post(cluster[number], tmp_path, path, body, "PATCH" if path == "/1.0" else "POST")
+    assert client.stdin is not None
+    cluster.switch.cut(number)
+    try:
+        leader.delete(f"/1.0/certificates/{pair.fingerprint}")
+        print(file=client.stdin, flush=True)
+        time.sleep(0.3)
+    finally:
+        cluster.switch.heal(number)
+    assert _status(client) in (403, 503)
