@@ -46,7 +46,7 @@ def _presented(call: Call, body: CertificatesPost) -> tuple[bytes, str]:
         raise Invalid("Can't use TLS data on non-TLS link")
     if not peer.certificate or not peer.signed:
         raise Invalid("No client certificate provided")
-    return peer.certificate, peer.address.rpartition(":")[0].strip("[]") or peer.address
+    return rules.readable(peer.certificate), peer.address.rpartition(":")[0].strip("[]") or peer.address
 
 
 @route("GET", "/1.0/certificates/<fingerprint>", answer=Certificate)

@@ -23,9 +23,14 @@ def decode(text: str) -> bytes:
         der = base64.b64decode("".join(text.splitlines()), validate=True)
     except ValueError as error:  # binascii.Error, and one of its own for what is no ASCII
         raise Invalid(f"illegal base64 data in certificate: {error}") from None
+    return readable(der)
+
+
+def readable(der: bytes) -> bytes:
+    """The same DER. Invalid when it could not be judged later on: OpenSSL takes more in a handshake."""
     try:
-        x509.load_der_x509_certificate(der)
-    except ValueError as error:
+        x509.load_der_x509_certificate(der).not_valid_after_utc  # noqa: B018 - dates are read when they are asked for
+    except (ValueError, x509.InvalidVersion) as error:
         raise Invalid(f"invalid certificate material: {error}") from None
     return der
 

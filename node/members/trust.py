@@ -210,9 +210,12 @@ class Trust:
         """Whether its certificate is among the trusted ones, and valid now."""
         if not peer.signed or self._store.view().get(CERTIFICATES, peer.fingerprint) is None:
             return False
-        certificate = x509.load_der_x509_certificate(peer.certificate)
         now = datetime.datetime.now(datetime.UTC)
-        return certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc
+        try:
+            certificate = x509.load_der_x509_certificate(peer.certificate)
+            return certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc
+        except (ValueError, x509.InvalidVersion):  # An older version has taken it.
+            return False
 
 
 def check_lasts(caller: Caller, view: View) -> None:

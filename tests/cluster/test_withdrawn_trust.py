@@ -13,6 +13,7 @@ import pytest
 from lxdnode.node.wire.keypair import make, save
 from lxdnode.raft.transaction import LEVEL
 from tests.cluster.conftest import host_of
+from tests.harness.certificates import pair_of_odd_version
 from tests.harness.daemons import PASSWORD, Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
@@ -152,3 +153,10 @@ def test_a_distrusted_client_does_not_let_itself_in_again_at_a_member_that_is_be
     finally:
         cluster.switch.heal(number)
     assert _status(client) in (403, 503)
+
+
+def test_a_certificate_that_cannot_be_read_is_not_trusted(server: Daemon, tmp_path: Path) -> None:
+    """Each connection with it ended the daemon, of whichever member."""
+    save(tmp_path, "client", pair_of_odd_version())
+    added = _status(_post(server, tmp_path, "/1.0/certificates", {"type": "client", "password": PASSWORD}))
+    assert (added, _status(_post(server, tmp_path, "/1.0/profiles", {"name": "odd"}))) == (400, 403)
