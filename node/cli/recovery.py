@@ -60,7 +60,10 @@ def restore(directory: str | None, file: Path, yes: bool) -> None:
     """Make the documents of the backup FILE those of this member, alone and in a new epoch.
 
     Containers that were made since keep their data, of which `lxd-node adopt` makes them again. What the backup has of
-    other members is listed first, and given up."""
+    other members is listed first, and given up.
+
+    Of a backup of this cluster only those certificates are trusted that are so now as well. A trust password or
+    settings of logins that were changed since are unset."""
     client = Client(state_directory(directory))
     try:
         data = file.read_bytes()
@@ -72,4 +75,5 @@ def restore(directory: str | None, file: Path, yes: bool) -> None:
     with progress("restoring"):
         renewed = client.ask("POST", "/internal/cluster/restore", data)
     click.echo(f"The documents of index {renewed['index']} are in force, in epoch {renewed['epoch']}")
+    click.echo("Look who is trusted now: lxc config trust list, and core.trust_password in lxc config show")
     click.echo(f"The store before is in {renewed['kept']}")

@@ -11,6 +11,7 @@ from typing import NoReturn
 import msgspec
 import trio
 
+from lxdnode.node.certificates.records import CERTIFICATES
 from lxdnode.node.cluster import unfinished
 from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.sessions import KEPT, Session, Sessions
@@ -20,6 +21,9 @@ from lxdnode.node.images.records import IMAGES
 from lxdnode.node.members import rules
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.node import Node
+from lxdnode.node.settings import logins
+from lxdnode.node.settings.keys import PASSWORD
+from lxdnode.node.settings.records import CLUSTER, SETTINGS
 from lxdnode.node.storage.records import POOLS, VOLUMES
 from lxdnode.node.store.documents import Draft, View
 from lxdnode.raft import recovery
@@ -244,8 +248,23 @@ class Recovery:
                 draft.put(MEMBERS, id, msgspec.structs.replace(other, phase="removed", voter=False))
         unfinished.drop(draft, node.member)
         rules.take_key(draft, node.member, node.own)
-        if rules.is_clustered(draft) and rules.shown_pair(draft) is None:
-            rules.show(draft, node.shown)
+        if rules.is_clustered(draft) and (rules.shown_pair(draft) is None or rules.is_clustered(present)):
+            rules.show(draft, node.shown)  # A server that was removed since has the key of then.
+        if rules.find_member(present, node.member):
+            _keep_common_trust(draft, present)
+
+
+def _keep_common_trust(draft: Draft, present: View) -> None:
+    """Leaves only those ways in that the backup and the present both have. Who was distrusted since stays so, and who
+    has let himself in since is out."""
+    for fingerprint, _certificate in list(draft.all(CERTIFICATES)):
+        if present.get(CERTIFICATES, fingerprint) is None:
+            draft.delete(CERTIFICATES, fingerprint)
+    for keys in ({PASSWORD}, logins.KEYS):
+        if any(draft.get(SETTINGS, key, CLUSTER) != present.get(SETTINGS, key, CLUSTER) for key in keys):
+            for key in keys:
+                draft.delete(SETTINGS, key, CLUSTER)
+    logins.end_all(draft)
 
 
 def _read(backup: bytes) -> Contents:

@@ -11,7 +11,7 @@ from lxdnode.node.settings.keys import LOGIN_SECRET
 from lxdnode.node.settings.records import SETTINGS, Setting
 from lxdnode.node.store.documents import Draft, View
 
-_KEYS = frozenset("candid.api.url candid.api.key candid.domains candid.expiry core.macaroon.endpoint".split())
+KEYS = frozenset("candid.api.url candid.api.key candid.domains candid.expiry core.macaroon.endpoint".split())
 _GROUP = "secrets"
 _NEAR = ("localhost", "127.0.0.1", "::1")
 
@@ -38,7 +38,7 @@ def make_secret(draft: Draft) -> str:
 
 def end_if_changed(draft: Draft, changed: Collection[str], config: Mapping[str, str]) -> None:
     """Ends all logins when their settings have changed. Invalid for settings that let others log in."""
-    if not _KEYS.intersection(changed):
+    if not KEYS.intersection(changed):
         return
     server = urlsplit(identity_server(config.get))
     if server.scheme == "http" and server.hostname not in _NEAR and not config.get("candid.api.key"):

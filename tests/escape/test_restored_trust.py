@@ -1,0 +1,47 @@
+"""Who was distrusted waits for the administrator to restore a backup of the store from before."""
+
+from base64 import b64encode
+from pathlib import Path
+
+import pytest
+
+from lxdnode.node.wire.keypair import make
+from tests.harness.daemons import Daemon
+
+pytestmark = pytest.mark.slow
+
+
+def trust(server: Daemon) -> str:
+    """Has a new certificate trusted; returns its URL."""
+    pair = make()
+    server.post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
+    return f"/1.0/certificates/{pair.fingerprint}"
+
+
+def test_only_what_is_trusted_then_and_now_stays(server: Daemon, tmp_path: Path) -> None:
+    server.patch("/1.0", {"config": {"candid.api.url": "https://login.example", "candid.domains": "a,b"}})
+    stays, ended = trust(server), trust(server)
+    server.command("cluster", "backup", str(tmp_path / "documents"))
+    server.command("cluster", "restore", "--yes", str(tmp_path / "documents"))
+    assert {"core.trust_password", "candid.api.url"} <= set(server.get("/1.0")["config"])
+
+    server.delete(ended)
+    trust(server)
+    server.patch("/1.0", {"config": {"core.trust_password": "another", "candid.domains": "a"}})
+    server.command("cluster", "restore", "--yes", str(tmp_path / "documents"))
+    assert server.get("/1.0/certificates") == [stays]
+    assert not {"core.trust_password", "candid.api.url"} & set(server.get("/1.0")["config"])
+
+
+def test_a_key_of_the_cluster_that_was_replaced_does_not_come_back(server: Daemon, tmp_path: Path) -> None:
+    server.put("/1.0/cluster", {"server_name": "only", "enabled": True})
+    then, now = make(), make()
+    server.put(
+        "/1.0/cluster/certificate", {"cluster_certificate": then.certificate, "cluster_certificate_key": then.key}
+    )
+    server.command("cluster", "backup", str(tmp_path / "documents"))
+    server.put("/1.0/cluster/certificate", {"cluster_certificate": now.certificate, "cluster_certificate_key": now.key})
+    server.command("cluster", "restore", "--yes", str(tmp_path / "documents"))
+    server.kill()
+    server.start().wait_ready()
+    assert server.get("/1.0")["environment"]["certificate_fingerprint"] == now.fingerprint
