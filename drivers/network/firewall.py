@@ -1,8 +1,8 @@
 """The firewall of networks: one nftables table per network, replaced as a whole (spec/networks.md 5).
 
-Owns the rules, equal in effect to LXD's, and reading what there is; refuses to touch any other table (`openings.py`
-does). Rejected: LXD's iptables rules with a comment each, which must be found and deleted one by one and are half there
-in between."""
+Owns the rules, equal in effect to LXD's but for `_LENT`, and reading what there is; refuses to touch any other table
+(`openings.py` does). Rejected: LXD's iptables rules with a comment each, which must be found and deleted one by one and
+are half there in between."""
 
 import ipaddress
 import json
@@ -17,6 +17,9 @@ FAMILY = {4: "ip", 6: "ip6"}
 """nftables' word for a version of IP."""
 _DHCP = {4: "67", 6: "547"}
 _PORTS = {"input": ("iifname", "dport"), "output": ("oifname", "sport")}
+_LENT = "32768-65535"
+"""The ports of the host from which containers send. The kernel would leave each the port that it has chosen, also one
+of a service or a proxy, and take for an answer whatever the other machine sends there afterwards."""
 Listing = list[dict[str, Any]]
 """What nftables has: tables, chains and rules, each as {kind: fields}."""
 
@@ -120,4 +123,6 @@ def _masquerade(config: Mapping[str, str], *, after: bool) -> Iterator[str]:
         is_after = config.get(f"ipv{version}.nat.order") == "after"
         if is_true(config.get(f"ipv{version}.nat")) and is_after == after:
             subnet = ipaddress.ip_interface(config[f"ipv{version}.address"]).network
-            yield f"{FAMILY[version]} saddr {subnet} {FAMILY[version]} daddr != {subnet} masquerade"
+            leaving = f"{FAMILY[version]} saddr {subnet} {FAMILY[version]} daddr != {subnet}"
+            yield f"{leaving} meta l4proto {{ tcp, udp }} masquerade to :{_LENT}"
+            yield f"{leaving} masquerade"

@@ -1,0 +1,83 @@
+"""Root in a container behind the host's NAT sends from a port of the host, to get what others send there."""
+
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from tests.cluster.conftest import PREFIX, host_of
+from tests.escape.conftest import Guest
+from tests.escape.test_networks import inside
+from tests.harness.daemons import within
+from tests.harness.namespaces import Switch, run
+
+pytestmark = pytest.mark.slow
+
+_PYTHON = ("/usr/bin/python3", "-c")
+_LISTEN = """\
+import select, socket, sys
+with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as own:
+    own.bind(("", int(sys.argv[1])))
+    for other in sys.argv[2:]:
+        own.sendto(b"first", (other, 40000))
+    print(flush=True)
+    sys.stdin.read()
+    print(own.recv(99).decode() if select.select([own], [], [], 0.5)[0] else "", end="")
+"""
+_SEND = """\
+import socket, sys
+with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as own:
+    own.bind(("", 40000))
+    own.sendto(b"marker", (sys.argv[1], int(sys.argv[2])))
+"""
+_CALL = """\
+import socket, sys
+with socket.socket() as own:
+    own.bind(("", 8443))
+    own.setblocking(False)
+    own.connect_ex((sys.argv[1], 40000))
+    print(flush=True)
+    sys.stdin.read()
+"""
+_SILENT = "table ip silent { chain in { type filter hook input priority 0; tcp dport 40000 tcp flags == syn drop; }; }"
+
+
+@pytest.fixture
+def neighbour(guest: Guest) -> list[str]:
+    """What goes before a command of another machine, at 10.96.0.2. The guest runs, and reaches it."""
+    guest.power("start")
+    within(20, "it has a router by DHCP", lambda: "default" in guest.run("ip route")[1])
+    enter = Switch(PREFIX + "s", "10.96.0").up(2)[1].enter
+    run(*inside(guest), "import socket; socket.socket().connect_ex(('10.96.0.2', 1))")  # All know their neighbours.
+    return enter
+
+
+@contextmanager
+def _waiting(*command: str) -> Iterator[subprocess.Popen[str]]:
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        yield process
+
+
+@pytest.mark.parametrize(("port", "heard"), [("4711", ("marker", "")), ("44711", ("", "marker"))])
+def test_datagrams_for_a_service_stay_the_hosts(
+    guest: Guest, neighbour: list[str], port: str, heard: tuple[str, str]
+) -> None:
+    """What comes to a high port is an answer."""
+    host = host_of(guest.server)
+    with (
+        _waiting(*host.enter, *_PYTHON, _LISTEN, port) as service,
+        _waiting(*inside(guest), _LISTEN, port, "10.96.0.2") as thief,
+    ):
+        run(*neighbour, *_PYTHON, _SEND, host.address, port)
+        assert (service.communicate()[0], thief.communicate()[0]) == heard
+
+
+def test_a_client_reaches_the_daemon(guest: Guest, neighbour: list[str]) -> None:
+    """Root inside has ways of its own to keep the client from refusing his call, such as a short time to live."""
+    run(*neighbour, "nft", _SILENT)
+    ask = ("curl", "--silent", "--insecure", "--noproxy", "*", "--max-time", "5", "--local-port", "40000")
+    with _waiting(*inside(guest), _CALL, "10.96.0.2"):
+        assert "api_version" in run(*neighbour, *ask, f"https://{guest.server.address}/1.0", check=False)
