@@ -3,7 +3,7 @@
 Owns the requests and what their answers mean; refuses to keep anything."""
 
 from datetime import datetime
-from typing import Any
+from typing import Annotated, Any
 from urllib.parse import quote
 
 import msgspec
@@ -19,6 +19,7 @@ from lxdnode.node.wire.web import Way
 
 _LIMIT = 256 << 10
 """Bytes of an answer but the files."""
+_Moment = Annotated[datetime, msgspec.Meta(tz=True)]
 
 
 class _Shown(msgspec.Struct):
@@ -27,8 +28,8 @@ class _Shown(msgspec.Struct):
     fingerprint: str
     architecture: str
     size: int
-    created_at: datetime
-    expires_at: datetime
+    created_at: _Moment
+    expires_at: _Moment
     filename: str = ""
     properties: dict[str, str] | None = None
 
