@@ -125,4 +125,6 @@ def _masquerade(config: Mapping[str, str], *, after: bool) -> Iterator[str]:
             subnet = ipaddress.ip_interface(config[f"ipv{version}.address"]).network
             leaving = f"{FAMILY[version]} saddr {subnet} {FAMILY[version]} daddr != {subnet}"
             yield f"{leaving} meta l4proto {{ tcp, udp }} masquerade to :{_LENT}"
+            # Behind an authentication header of IPv6 the rule above sees no ports, and the kernel's NAT does.
+            yield f"{leaving} ct protocol {{ tcp, udp }} drop"
             yield f"{leaving} masquerade"

@@ -40,6 +40,11 @@ with socket.socket() as own:
     print(flush=True)
     sys.stdin.read()
 """
+_BEHIND_A_HEADER = """\
+import socket, struct
+with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_AH) as own:
+    own.sendto(struct.pack("!BB14xHHHH", socket.IPPROTO_UDP, 2, 4711, 40000, 8, 0), ("fd96::2", 0))
+"""
 _SILENT = "table ip silent { chain in { type filter hook input priority 0; tcp dport 40000 tcp flags == syn drop; }; }"
 
 
@@ -81,3 +86,21 @@ def test_a_client_reaches_the_daemon(guest: Guest, neighbour: list[str]) -> None
     ask = ("curl", "--silent", "--insecure", "--noproxy", "*", "--max-time", "5", "--local-port", "40000")
     with _waiting(*inside(guest), _CALL, "10.96.0.2"):
         assert "api_version" in run(*neighbour, *ask, f"https://{guest.server.address}/1.0", check=False)
+
+
+def test_a_header_before_the_datagram_keeps_no_low_port(guest: Guest, neighbour: list[str]) -> None:
+    """The kernel's table of connections looks past an authentication header, and `meta l4proto` does not."""
+    host = host_of(guest.server)
+    guest.server.patch("/1.0/networks/lxdbr0", {"config": {"ipv6.address": "fd95::1/64", "ipv6.nat": "true"}})
+    for enter, address in ((host.enter, "fd96::1"), (neighbour, "fd96::2"), (inside(guest)[:-2], "fd95::2")):
+        run(*enter, "ip", "address", "add", f"{address}/64", "dev", "eth0", "nodad")
+    run(*inside(guest)[:-2], "ip", "route", "add", "fd96::/64", "via", "fd95::1")
+    run(*inside(guest), "import socket; socket.socket(socket.AF_INET6).connect_ex(('fd96::2', 1))")
+    listen, send = (script.replace("AF_INET", "AF_INET6") for script in (_LISTEN, _SEND))
+    with (
+        _waiting(*host.enter, *_PYTHON, listen, "4711") as service,
+        _waiting(*inside(guest), listen, "4711") as thief,
+    ):
+        run(*inside(guest), _BEHIND_A_HEADER)
+        run(*neighbour, *_PYTHON, send, "fd96::1", "4711")
+        assert (service.communicate()[0], thief.communicate()[0]) == ("marker", "")
