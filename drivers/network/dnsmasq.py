@@ -73,12 +73,32 @@ def _hide_pid_file(directory: Path) -> None:
 
 
 async def stop(directory: Path) -> None:
-    """Ends a network's dnsmasq and waits until it is gone; nothing when none runs."""
-    found = _open(directory)
+    """Ends a network's dnsmasq and waits until it is gone; nothing when none runs.
+
+    So with its children, also those of one that has died: each serves a connection for as long as a container likes,
+    up to some minutes, and has the sockets that the next dnsmasq needs."""
+    await _end(_open(directory))
+    for pid in await trio.to_thread.run_sync(_all, directory):
+        await _end(_open(directory, pid))
+
+
+def _all(directory: Path) -> list[int]:
+    """The processes of a network's dnsmasq. Blocks."""
+    found = []
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # The name first: it is read without waiting for the process.
+            if (folder / "comm").read_bytes() == b"dnsmasq\n" and _running(directory, int(folder.name)):
+                found.append(int(folder.name))
+    return found
+
+
+async def _end(found: int | None) -> None:
+    """Ends the process of a pidfd, and closes that."""
     if found is None:
         return
     try:
-        signal.pidfd_send_signal(found, signal.SIGKILL)
+        with suppress(ProcessLookupError):
+            signal.pidfd_send_signal(found, signal.SIGKILL)
         await trio.lowlevel.wait_readable(found)
     finally:
         os.close(found)
@@ -221,25 +241,25 @@ def _noted(pid_file: Path) -> int:
         os.close(file)
 
 
-def _running(directory: Path) -> list[str] | None:
+def _running(directory: Path, pid: int = 0) -> list[str] | None:
     """The command line of a network's dnsmasq, or None. It is told from another process that got its number by its
-    user, and by the name of the pid file, which is in that command line."""
+    user, and by the name of the pid file, which is in that command line. `pid`: another than the noted one."""
     try:
-        found = process.words(_noted(directory / _LINK), "cmdline", [0, *_users().values()])
+        found = process.words(pid or _noted(directory / _LINK), "cmdline", [0, *_users().values()])
     except (OSError, ValueError):
         return None
     command = [os.fsdecode(word) for word in found[:-1]]
     return command if any(f"--pid-file={directory / name}" in command for name in (_PID_FILE, _LINK)) else None
 
 
-def _open(directory: Path) -> int | None:
-    """A pidfd of a network's dnsmasq that lives, for the caller to close, or None."""
+def _open(directory: Path, pid: int = 0) -> int | None:
+    """A pidfd of a network's dnsmasq that lives, for the caller to close, or None. `pid`: as for `_running`."""
     try:
-        found = os.pidfd_open(_noted(directory / _LINK))
+        found = os.pidfd_open(pid or _noted(directory / _LINK))
     except (OSError, ValueError):
         return None
     # Looked at only now, when the number can no longer pass to another process unseen.
-    if _running(directory) is None or select.select([found], [], [], 0)[0]:
+    if _running(directory, pid) is None or select.select([found], [], [], 0)[0]:
         os.close(found)
         return None
     return found

@@ -1,0 +1,32 @@
+"""Root inside a container against the server of names and addresses of a network."""
+
+import subprocess
+
+import pytest
+
+from tests.escape.conftest import Guest
+from tests.escape.test_networks import inside
+from tests.harness.daemons import within
+
+pytestmark = pytest.mark.slow
+
+_HOLD = """\
+import socket, sys
+with socket.create_connection(("10.95.0.1", 53)) as own:
+    question = bytes([0, 1, 1, 0, 0, 1, *bytes(6), 1, 120, 3, *b"lxd", 0, 0, 1, 0, 1])
+    own.sendall(len(question).to_bytes(2, "big") + question)
+    own.recv(99)
+    print(flush=True)
+    sys.stdin.read()
+"""
+
+
+def test_an_open_connection_keeps_no_dnsmasq_from_starting(guest: Guest) -> None:
+    """A child of dnsmasq serves it, and has all the sockets of its parent."""
+    guest.power("start")
+    within(20, "it has a router by DHCP", lambda: "default" in guest.run("ip route")[1])
+    with subprocess.Popen([*inside(guest), _HOLD], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout is not None
+        assert holder.stdout.readline()
+        guest.server.lxc("network", "set", "lxdbr0", "dns.domain", "other")
+        assert guest.run("udhcpc -n -q -t 3 -T 1 -i eth0 -s /bin/true")[0] == 0
