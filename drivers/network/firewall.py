@@ -68,8 +68,8 @@ def _chains(network: str, config: Mapping[str, str]) -> dict[str, list[str]]:
         **{f"{hook} hook {hook} priority filter": _accepting(network, config, hook) for hook in _PORTS},
         "forward hook forward priority filter": _accepting(network, config, "forward") + _refusing(network, config),
         # Which rule of nat comes first decides: "before" and "after" are those of the host at priority srcnat.
-        "before hook postrouting priority srcnat - 1": list(_masquerade(config, after=False)),
-        "after hook postrouting priority srcnat + 1": list(_masquerade(config, after=True)),
+        "before hook postrouting priority srcnat - 1": list(_masquerade(network, config, after=False)),
+        "after hook postrouting priority srcnat + 1": list(_masquerade(network, config, after=True)),
     }
 
 
@@ -118,12 +118,12 @@ def _refusing(network: str, config: Mapping[str, str]) -> list[str]:
     ]
 
 
-def _masquerade(config: Mapping[str, str], *, after: bool) -> Iterator[str]:
+def _masquerade(network: str, config: Mapping[str, str], *, after: bool) -> Iterator[str]:
     for version in _versions(config):
         is_after = config.get(f"ipv{version}.nat.order") == "after"
         if is_true(config.get(f"ipv{version}.nat")) and is_after == after:
             subnet = ipaddress.ip_interface(config[f"ipv{version}.address"]).network
-            leaving = f"{FAMILY[version]} saddr {subnet} {FAMILY[version]} daddr != {subnet}"
+            leaving = f'oifname != "{network}" {FAMILY[version]} saddr {subnet} {FAMILY[version]} daddr != {subnet}'
             yield f"{leaving} meta l4proto {{ tcp, udp }} masquerade to :{_LENT}"
             # Behind an authentication header of IPv6 the rule above sees no ports, and the kernel's NAT does.
             yield f"{leaving} ct protocol {{ tcp, udp }} drop"

@@ -104,3 +104,12 @@ def test_a_header_before_the_datagram_keeps_no_low_port(guest: Guest, neighbour:
         run(*inside(guest), _BEHIND_A_HEADER)
         run(*neighbour, *_PYTHON, send, "fd96::1", "4711")
         assert (service.communicate()[0], thief.communicate()[0]) == ("marker", "")
+
+
+def test_what_stays_in_the_network_keeps_its_port(guest: Guest, neighbour: list[str]) -> None:
+    """Clients of DHCP and mDNS look at the port from which a broadcast comes."""
+    send = _SEND.replace("40000))", "4712)); own.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b'lxdbr0')")
+    listen = _LISTEN.replace("own.recv(99).decode()", "own.recvfrom(99)[1][1]")
+    with _waiting(*inside(guest), listen, "4711") as client:
+        run(*host_of(guest.server).enter, *_PYTHON, send, "224.0.0.1", "4711")
+        assert client.communicate()[0] == "4712"
