@@ -88,6 +88,8 @@ async def accept_member(call: Call) -> Response:
     check = await call.parts.configuration.admit(joiner.password, is_trusted=is_trusted)
     if not call.caller.peer.certificate:
         raise Forbidden("a joining server must show its certificate")
+    if not is_trusted and not call.caller.peer.signed:
+        raise Forbidden("a joining server needs a certificate that the CA has issued: see lxd-node certificate")
 
     def check_both(view: View) -> None:
         check_lasts(call.caller, view)

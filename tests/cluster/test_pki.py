@@ -1,12 +1,15 @@
 """A server with a CA: who may add himself, and whom the real client believes (spec/security.md 5)."""
 
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from lxdnode.node.wire.keypair import KeyPair, make
+from lxdnode.raft.transaction import LEVEL
 from tests.cluster.conftest import PREFIX
+from tests.cluster.test_server import curl
 from tests.harness.certificates import authority, issued
 from tests.harness.daemons import PASSWORD, Cluster, Daemon
 
@@ -52,3 +55,16 @@ def test_a_client_of_the_ca_adds_itself_and_no_other_does(guarded: Daemon, signe
     assert b"auth: trusted" in guarded.lxc("info", "self:").stdout
     show(conf, "client", issued(authority()), signer)
     assert b"auth: untrusted" in guarded.lxc("info", "self:").stdout
+
+
+def test_the_password_lets_no_server_join_that_the_ca_does_not_know(
+    guarded: Daemon, signer: KeyPair, tmp_path: Path
+) -> None:
+    """The key of a joiner is trusted from then on: who was refused as a client became root that way."""
+    guarded.put("/1.0/cluster", {"server_name": "first", "enabled": True})
+    joiner = json.dumps({"name": "second", "address": "second:8443", "password": PASSWORD, "level": LEVEL})
+    url, files = f"https://{guarded.address}", (tmp_path / "client.crt", tmp_path / "client.key")
+    for pair, status in ((make(), 403), (issued(signer), 200)):
+        show(tmp_path, "client", pair, signer)
+        accepted = curl(guarded, "-d", joiner, f"{url}/internal/cluster/accept", pair=files)[0]
+        assert (accepted, curl(guarded, f"{url}/1.0/profiles", pair=files)[0]) == (status, status)
