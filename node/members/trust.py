@@ -167,9 +167,11 @@ class Trust:
 
     def _has_lost_membership(self, caller: Caller) -> bool:
         """Whether it has come by a member that was removed, or with a key that its member has given up since: a removed
-        server may have had that one too."""
+        server may have had that one too. Or by one of a cluster that this server has left since."""
         if caller.member is None:
             return False
+        if self._store.view().get(MEMBERS, str(caller.member)) is None:
+            return True
         is_given_up = self.has_given_up(caller.member, caller.peer.fingerprint)
         return is_given_up or is_removed(self._store.log.state, caller.member)
 

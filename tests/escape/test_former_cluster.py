@@ -1,0 +1,50 @@
+"""A member holds back a request to a server that leaves its cluster, and ends it once that is one of its own."""
+
+import json
+import subprocess
+import sys
+from base64 import b64encode
+from pathlib import Path
+
+import pytest
+
+from lxdnode.node.wire.keypair import make
+from tests.cluster.conftest import host_of
+from tests.harness.daemons import Cluster, Daemon, within
+
+pytestmark = pytest.mark.slow
+
+_HOLD = """
+import socket, ssl, sys
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+context.load_cert_chain(sys.argv[2] + ".crt", sys.argv[2] + ".key")
+stream = context.wrap_socket(socket.create_connection((sys.argv[1], 8443), 5))
+stream.sendall(sys.argv[3].encode())
+print(stream.recv(65536).split()[1].decode(), flush=True)
+stream.sendall(sys.stdin.buffer.read())
+try:
+    while data := stream.recv(65536):
+        print(data)
+except OSError:
+    pass
+"""
+
+
+def hold(server: Daemon, pair: Path, *head: str) -> "subprocess.Popen[str]":
+    """A client whose request has begun. It sends its input as the rest, and prints all that it has got."""
+    text = "\r\n".join([*head, "Host: l", "", ""])
+    argv = [*host_of(server).enter, sys.executable, "-c", _HOLD, server.address.partition(":")[0], str(pair), text]
+    client = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    assert client.stdout is not None and client.stdout.readline() in ("100\n", "101\n")
+    return client
+
+
+def test_its_members_are_strangers_to_a_server_that_has_left(cluster: Cluster) -> None:
+    left, pair = cluster[3], cluster[2].directory / "server"
+    body = json.dumps({"type": "client", "certificate": b64encode(make().der).decode()})
+    adds = hold(left, pair, "POST /1.0/certificates HTTP/1.1", f"Content-Length: {len(body)}", "Expect: 100-continue")
+    cluster[1].command("cluster", "remove", left.name)
+    within(20, "it is a server of its own", lambda: not left.get("/1.0/cluster")["enabled"])
+    adds.communicate(body, timeout=20)
+    assert left.get("/1.0/certificates") == []
