@@ -22,7 +22,7 @@ from lxdnode.node.members import rules
 from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.node import Node
 from lxdnode.node.settings import logins
-from lxdnode.node.settings.keys import PASSWORD
+from lxdnode.node.settings.keys import ORIGIN, PASSWORD
 from lxdnode.node.settings.records import CLUSTER, SETTINGS
 from lxdnode.node.storage.records import POOLS, VOLUMES
 from lxdnode.node.store.documents import Draft, View
@@ -260,7 +260,7 @@ def _keep_common_trust(draft: Draft, present: View) -> None:
     for fingerprint, _certificate in list(draft.all(CERTIFICATES)):
         if present.get(CERTIFICATES, fingerprint) is None:
             draft.delete(CERTIFICATES, fingerprint)
-    for keys in ({PASSWORD}, logins.KEYS):
+    for keys in ({PASSWORD}, {ORIGIN}, logins.KEYS):
         if any(draft.get(SETTINGS, key, CLUSTER) != present.get(SETTINGS, key, CLUSTER) for key in keys):
             for key in keys:
                 draft.delete(SETTINGS, key, CLUSTER)

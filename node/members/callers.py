@@ -43,3 +43,5 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     member: int | None = None
     login: int = 0
     """The revision of the secret that signs the caller's login; 0 for who has not logged in."""
+    origin: str | None = None
+    """That of the page of another site for which a browser asks."""

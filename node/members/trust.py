@@ -18,8 +18,8 @@ from lxdnode.node.errors import Forbidden, NodeError, Unavailable
 from lxdnode.node.members.callers import Caller, Peer
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.settings import logins as rules
-from lxdnode.node.settings.keys import SERVER_KEYS
-from lxdnode.node.settings.settings import Settings
+from lxdnode.node.settings.keys import ORIGIN, SERVER_KEYS
+from lxdnode.node.settings.settings import Settings, value_of
 from lxdnode.node.store.documents import View
 from lxdnode.node.store.store import Store
 from lxdnode.node.wire import web
@@ -140,16 +140,15 @@ class Trust:
             return None
         if peer.kind == "unix":
             return Caller(peer=peer, trusted=True, author=f"unix:{peer.uid}")
-        if "origin" in headers and self._settings.get("core.https_allowed_origin") not in ("*", headers["origin"]):
+        origin = headers.get("origin")
+        if not _is_allowed(origin, self._store.view()):
             return None  # A browser shows its certificate for whichever page asks.
         if self._logins.decide(headers):
-            user = self._logins.user(headers)
-            return (
-                Caller(peer=peer, trusted=True, author=f"login:{user}", login=self._logins.revision) if user else None
-            )
+            user, login = self._logins.user(headers), self._logins.revision
+            return Caller(peer=peer, trusted=True, author=f"login:{user}", login=login, origin=origin) if user else None
         if not peer.fingerprint or not self.is_client(peer):
             return None
-        return Caller(peer=peer, trusted=True, author=f"certificate:{peer.fingerprint}")
+        return Caller(peer=peer, trusted=True, author=f"certificate:{peer.fingerprint}", origin=origin)
 
     def lasts(self, caller: Caller) -> bool:
         """Whether who was trusted when a websocket, or its operation, began still is. The end of the time of a login or
@@ -227,7 +226,13 @@ def check_lasts(caller: Caller, view: View) -> None:
         raise Forbidden
 
 
+def _is_allowed(origin: str | None, view: View) -> bool:
+    return origin is None or value_of(view, 0, ORIGIN) in ("*", origin)
+
+
 def _has_ended(caller: Caller, view: View) -> bool:
+    if not _is_allowed(caller.origin, view):
+        return True
     kind, _, name = caller.author.partition(":")
     if kind == "certificate":
         return view.get(CERTIFICATES, name) is None

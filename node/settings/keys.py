@@ -214,6 +214,7 @@ SECRETS = frozenset({PASSWORD, LOGIN_SECRET, "maas.api.key"})
 """What the history never shows, not even as a hash."""
 ADDRESS = "core.https_address"
 DEBUG_ADDRESS = "core.debug_address"
+ORIGIN = "core.https_allowed_origin"
 CLUSTER_ADDRESS = "cluster.https_address"
 
 _SCRYPT = {"n": 1 << 14, "r": 8, "p": 1, "dklen": 64, "maxmem": 64 << 20}

@@ -9,6 +9,7 @@ import pytest
 
 from lxdnode.node.wire.keypair import make, save
 from tests.cluster.test_server import curl
+from tests.escape.test_former_cluster import hold
 from tests.harness.daemons import Daemon
 
 pytestmark = pytest.mark.slow
@@ -60,3 +61,23 @@ def test_it_does_not_have_a_file_as_its_script(browser: Browser) -> None:
         assert browser("/1.0/profiles", f"Sec-Fetch-Site: {site}", "Sec-Fetch-Mode: no-cors") == 403
         assert browser("/1.0/profiles", f"Sec-Fetch-Site: {site}", "Sec-Fetch-Mode: navigate") == 200  # a link
     assert browser("/1.0/profiles", "Sec-Fetch-Site: same-origin", "Sec-Fetch-Mode: no-cors") == 200
+
+
+def test_its_websocket_ends_when_its_origin_is_allowed_no_more(
+    server: Daemon, browser: Browser, tmp_path: Path
+) -> None:
+    """Events tell the secrets with which the commands of others can be joined."""
+    server.patch("/1.0", {"config": {"core.https_allowed_origin": "*"}})
+    head = ("GET /1.0/events HTTP/1.1", *_UPGRADE)
+    ended, stays = (hold(server, tmp_path / "browser", *head, f"Origin: https://{one}") for one in ("evil", "ui"))
+    server.patch("/1.0", {"config": {"core.https_allowed_origin": "https://ui"}})
+    server.request("DELETE", "/1.0/profiles/afterwards")  # The log tells of it.
+    assert ["afterwards" in page.communicate(timeout=30)[0] for page in (ended, stays)] == [False, True]
+
+
+def test_a_restore_does_not_allow_its_origin_again(server: Daemon, browser: Browser, tmp_path: Path) -> None:
+    server.patch("/1.0", {"config": {"core.https_allowed_origin": "*"}})
+    server.command("cluster", "backup", str(tmp_path / "documents"))
+    server.patch("/1.0", {"config": {"core.https_allowed_origin": ""}})
+    server.command("cluster", "restore", "--yes", str(tmp_path / "documents"))
+    assert browser("/1.0/certificates", "Origin: https://evil.example", adds=True) == 403
