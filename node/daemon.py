@@ -112,7 +112,7 @@ class _Daemon:
                 own = keypair.load_or_make(self._directory, "server")
                 sessions = Sessions(self._directory, nursery, lambda number: self._dial(number))
                 node = self._node(await self._open(sessions, own), own, nursery)
-                network = TlsListener(node.shown, node.own, self._authority())
+                network = TlsListener(node.shown, node.own, node.authority)
                 parts = self._assemble(node, sessions, network)
                 server = Server(create_app(parts), protocol.serve)
                 sessions.followers = (
@@ -195,11 +195,6 @@ class _Daemon:
         if self._peers is None:
             raise OSError("this member is starting")
         return await dial_raft(self._directory, partial(self._peers.reach, number))
-
-    def _authority(self) -> str | None:
-        """The CA of PKI mode, when there is one (spec/security.md 5)."""
-        path = self._directory / "server.ca"
-        return path.read_text() if path.exists() else None
 
     async def _start_host(self, parts: Parts, sessions: Sessions) -> None:
         """What is done while the API answers already: the network, this start's record, then the host."""

@@ -107,6 +107,12 @@ class Node:
         return Trust(self.store, self.settings, self.logins)
 
     @cached_property
+    def authority(self) -> str | None:
+        """The CA of PKI mode (PEM) as it was at the daemon's start, when there is one (spec/security.md 5)."""
+        paths = (self.directory / name for name in ("server.ca", "cluster.ca"))
+        return next((path.read_text() for path in paths if path.exists()), None)
+
+    @cached_property
     def logins(self) -> Logins:
         """The logins of clients by an identity server."""
         return Logins(self.store, self.settings)

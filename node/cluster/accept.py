@@ -93,6 +93,12 @@ def check_certificate(der: bytes) -> None:
         raise Invalid(f"The certificate of the joining server cannot be read: {error}. Give it another one") from None
 
 
+def check_authority(joiner: Joiner, authority: str | None) -> None:
+    """Invalid when this member has a CA and the joiner none: it would let clients in whom the others refuse."""
+    if authority is not None and not joiner.has_authority:
+        raise Invalid(f"The cluster has a CA, and {joiner.name} has none: give it the same server.ca, and restart it")
+
+
 def check_entities(joiner: Joiner) -> None:
     """Invalid for values of something that is neither a pool nor a network."""
     for entity, name, _key, _value in joiner.member_config:

@@ -107,6 +107,7 @@ class Join:
         wanted = self._wanted
         joiner = Joiner(
             proves=True,
+            has_authority=self._node.authority is not None,
             name=wanted.name,
             address=self._address,
             password=wanted.password,

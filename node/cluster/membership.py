@@ -11,7 +11,14 @@ import structlog
 import trio
 
 from lxdnode.node.cluster import remains
-from lxdnode.node.cluster.accept import Accepted, check_certificate, check_entities, check_same, neighbours
+from lxdnode.node.cluster.accept import (
+    Accepted,
+    check_authority,
+    check_certificate,
+    check_entities,
+    check_same,
+    neighbours,
+)
 from lxdnode.node.cluster.join import Join, JoinRequest
 from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.refetch import Refetching
@@ -108,6 +115,7 @@ class Membership:
         refuse it."""
         node = self._node
         check_entities(joiner)
+        check_authority(joiner, node.authority)
         check_certificate(certificate)
         await node.store.barrier()
         await self._endpoints.part_keys()

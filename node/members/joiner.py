@@ -14,7 +14,8 @@ class Definition(msgspec.Struct):
 class Joiner(msgspec.Struct):
     """What a joining server says of itself. `member_config` has (entity, name, key, value); when it is empty, `pools`
     and `networks` must match the cluster's (spec/clustering.md 3.2, "preseed form"). `addresses` are its settings that
-    say where it is reached. `proves`: its program shows its own key to members that dial it (`Member.proves_of`)."""
+    say where it is reached. `proves`: its program shows its own key to members that dial it (`Member.proves_of`).
+    `has_authority`: it is in PKI mode; older programs do not say."""
 
     name: str
     address: str
@@ -26,6 +27,7 @@ class Joiner(msgspec.Struct):
     networks: list[Definition] = []
     addresses: dict[str, str] = {}
     proves: bool = False
+    has_authority: bool = True
 
 
 def member_values(joiner: Joiner, entity: str, name: str) -> dict[str, str]:

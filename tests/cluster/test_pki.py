@@ -68,3 +68,21 @@ def test_the_password_lets_no_server_join_that_the_ca_does_not_know(
         show(tmp_path, "client", pair, signer)
         accepted = curl(guarded, "-d", joiner, f"{url}/internal/cluster/accept", pair=files)[0]
         assert (accepted, curl(guarded, f"{url}/1.0/profiles", pair=files)[0]) == (status, status)
+
+
+def test_a_server_without_the_ca_does_not_join(directory: Path, signer: KeyPair) -> None:
+    """It would trust any client with the password, and pass his requests on."""
+    two = Cluster(directory / "two", 2, PREFIX + "l", "10.99.1")
+    try:
+        for member in two.members:
+            show(member.directory, "server", issued(signer, member.address.partition(":")[0]), signer)
+        (two[2].directory / "server.ca").unlink()
+        two.start()[1].found()
+        with pytest.raises(AssertionError, match="The cluster has a CA, and m2 has none"):
+            two.join(two[2])
+        two[2].stop()
+        (two[2].directory / "cluster.ca").write_text(signer.certificate)
+        two.join(two[2].start().wait_ready())
+        assert len(two[2].get("/1.0/cluster/members")) == 2
+    finally:
+        two.stop()
