@@ -1,6 +1,10 @@
 """`lxd-node cluster recover`, `backup` and `restore`: what to do when the majority, or the data, is gone for good."""
 
+import os
+import stat
+from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 
 import click
 
@@ -43,13 +47,28 @@ def backup(directory: str | None, file: Path) -> None:
     """Write all documents into FILE, while everything runs. Data of containers and images are not in it."""
     with progress("backing up"):
         data = Client(state_directory(directory)).fetch("/internal/cluster/backup")
-        is_output = file.exists() and file.samefile("/proc/self/fd/1")  # /dev/stdout: the host needs that link.
-        if not is_output and (file.is_file() or not file.exists()):
-            # A new one: the cluster's key is in it, and others may read the old one, or have it open.
-            file.unlink(missing_ok=True)
-            file.touch(mode=0o600, exist_ok=False)
-        file.write_bytes(data)
+        try:
+            with _opened(file) as opened:
+                opened.write(data)
+        except OSError as error:
+            raise ApiError(f"{file}: {error.strerror}") from error
     click.echo(f"{file}: {len(data)} bytes", err=True)
+
+
+def _opened(file: Path) -> BinaryIO:
+    """Where a backup goes: the cluster's key is in it. A file is made anew, since others may read the old one, or have
+    it open."""
+    with suppress(FileNotFoundError):
+        found = file.lstat()
+        if not stat.S_ISREG(found.st_mode) and found.st_uid not in (0, os.geteuid()):
+            raise ApiError(f"{file} is no plain file, and another account has made it: choose another name")
+        is_link = stat.S_ISLNK(found.st_mode)
+        is_output = is_link and file.exists() and file.samefile("/proc/self/fd/1")  # The host needs /dev/stdout.
+        is_stream = not stat.S_ISREG(found.st_mode) and file.exists() and not file.is_file()
+        if is_output or is_stream:
+            return file.open("wb")
+        file.unlink()
+    return open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
 
 
 @click.command()
