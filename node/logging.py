@@ -2,6 +2,7 @@
 
 import logging
 import os
+import re
 import sys
 from contextlib import suppress
 from typing import TextIO, cast
@@ -9,11 +10,14 @@ from typing import TextIO, cast
 import structlog
 from structlog.typing import Processor
 
+_SECRET = re.compile(r"(?<=[?&]secret=)\w+")
+"""That of a token, in the URL of a request that has failed: it is not used up then."""
+
 
 def configure(level: str, logfile: str | None, listeners: Processor) -> None:
     """Writes records from `level` (debug, info, warning) on; `listeners` gets all of them, before any is left out."""
     least = getattr(logging, level.upper())
-    out = os.open(logfile, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644) if logfile else sys.stderr.fileno()
+    out = os.open(logfile, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640) if logfile else sys.stderr.fileno()
     structlog.configure(
         processors=[
             structlog.processors.add_log_level,
@@ -37,7 +41,7 @@ class _Out:
 
     def write(self, text: str) -> None:
         with suppress(OSError):
-            os.write(self._descriptor, text.encode(errors="replace"))
+            os.write(self._descriptor, _SECRET.sub("(hidden)", text).encode(errors="replace"))
 
     def flush(self) -> None:
         """Nothing is held back."""
