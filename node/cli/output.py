@@ -10,6 +10,7 @@ import click
 import yaml
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
 format_option = click.option(
     "--format",
@@ -37,7 +38,7 @@ def show(rows: Sequence[dict[str, Any]], columns: Sequence[str], style: str) -> 
 def _show_table(rows: Sequence[dict[str, Any]], columns: Sequence[str]) -> None:
     table = Table(*(column.replace("_", " ").upper() for column in columns))
     for row in rows:
-        table.add_row(*(_text(row.get(column)) for column in columns))
+        table.add_row(*(Text(_text(row.get(column))) for column in columns))
     # Without a terminal a table must not be folded to 80 columns: scripts read its lines.
     Console(width=None if sys.stdout.isatty() else 200).print(table)
 
@@ -45,7 +46,12 @@ def _show_table(rows: Sequence[dict[str, Any]], columns: Sequence[str]) -> None:
 def _text(value: object) -> str:
     if isinstance(value, bool):
         return "YES" if value else "NO"
-    return "" if value is None else str(value)
+    return "" if value is None else _visible(str(value))
+
+
+def _visible(text: str) -> str:
+    """With escapes for what a terminal would obey, or not show: others have chosen names, versions and requests."""
+    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
 
 
 @contextmanager

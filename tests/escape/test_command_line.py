@@ -1,11 +1,15 @@
 """Accounts of the host and joining servers against the `lxd-node` command: what it opens, prints and logs."""
 
+import json
 import os
 from pathlib import Path
 
 import pytest
 
-from tests.harness.daemons import ApiError, Daemon
+from lxdnode.node.wire.keypair import make, save
+from lxdnode.raft.transaction import LEVEL
+from tests.cluster.test_server import curl
+from tests.harness.daemons import PASSWORD, ApiError, Daemon
 
 pytestmark = pytest.mark.slow
 _ACCOUNT = 12345
@@ -43,3 +47,24 @@ def test_the_file_of_the_log_is_not_for_all_accounts(tmp_path: Path) -> None:
     finally:
         daemon.stop()
     assert (tmp_path / "log").stat().st_mode & 0o007 == 0
+
+
+def join(server: Daemon, folder: Path, name: str, version: str = "") -> int:
+    """The status of the first step of a join, after which that server's key is trusted."""
+    if not server.get("/1.0/cluster")["enabled"]:
+        server.put("/1.0/cluster", {"server_name": "first", "enabled": True})
+    pair = make()
+    save(folder, "joiner", pair)
+    joiner = {"name": name, "address": f"{pair.fingerprint[:9]}:1", "password": PASSWORD, "level": LEVEL}
+    joiner |= {"version": version, "member_config": [["storage-pool", "default", "source", ""]]}
+    (folder / "body").write_text(json.dumps(joiner))
+    url, files = f"https://{server.address}/internal/cluster/accept", (folder / "joiner.crt", folder / "joiner.key")
+    return curl(server, "-H", "Content-Type: application/json", "-d", f"@{folder / 'body'}", url, pair=files)[0]
+
+
+def test_a_joiner_does_not_hide_in_the_only_list_that_has_it(server: Daemon, tmp_path: Path) -> None:
+    assert join(server, tmp_path, "[hidden]\u200b", "[/x]\x1b[2K\x1b[1A") == 200
+    for style in ("table", "csv"):
+        said = server.command("cluster", "status", "--format", style).stdout.decode()
+        assert r"[hidden]\u200b" in said
+        assert "\x1b" not in said
