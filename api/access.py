@@ -24,7 +24,9 @@ GUEST = "x-lxd-node-guest"
 """Set when that client is not trusted."""
 LOGIN = "x-lxd-node-login"
 """Which secret signs that client's login."""
-OWN = frozenset({AUTHOR, GUEST, LOGIN})
+PAGE = "x-lxd-node-page"
+"""The origin of the page of another site for which that client asks."""
+OWN = frozenset({AUTHOR, GUEST, LOGIN, PAGE})
 _FOR_PAGES = "not authorized: a page needs a trusted certificate, and its origin in core.https_allowed_origin"
 
 
@@ -44,13 +46,15 @@ def identify(trust: Judge, peer: Peer, headers: Mapping[str, str]) -> Caller:
         return Caller(peer=peer)
     if caller.member is None or AUTHOR not in headers:
         return caller
-    login = int(headers.get(LOGIN, "0"))
-    return msgspec.structs.replace(caller, author=headers[AUTHOR], trusted=GUEST not in headers, login=login)
+    author, login, origin = headers[AUTHOR], int(headers.get(LOGIN, "0")), headers.get(PAGE)
+    return msgspec.structs.replace(caller, author=author, trusted=GUEST not in headers, login=login, origin=origin)
 
 
 def identity_headers(caller: Caller) -> list[tuple[bytes, bytes]]:
     """What tells another member whose request it gets."""
     headers = [(AUTHOR.encode(), caller.author.encode()), (LOGIN.encode(), str(caller.login).encode())]
+    if caller.origin is not None:
+        headers.append((PAGE.encode(), caller.origin.encode("latin-1")))
     return headers if caller.trusted else [*headers, (GUEST.encode(), b"1")]
 
 

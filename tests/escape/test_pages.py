@@ -4,13 +4,14 @@ import json
 from base64 import b64encode
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from lxdnode.node.wire.keypair import make, save
 from tests.cluster.test_server import curl
 from tests.escape.test_former_cluster import hold
-from tests.harness.daemons import Daemon
+from tests.harness.daemons import Cluster, Daemon
 
 pytestmark = pytest.mark.slow
 
@@ -81,3 +82,18 @@ def test_a_restore_does_not_allow_its_origin_again(server: Daemon, browser: Brow
     server.patch("/1.0", {"config": {"core.https_allowed_origin": ""}})
     server.command("cluster", "restore", "--yes", str(tmp_path / "documents"))
     assert browser("/1.0/certificates", "Origin: https://evil.example", adds=True) == 403
+
+
+def test_what_it_has_begun_on_another_member_ends_too(cluster: Cluster, tmp_path: Path) -> None:
+    """Whoever has made the page has the secrets of a migration, which wait for ever, and needs no browser for them."""
+    one, url = cluster[1], f"https://{cluster[1].address}"
+    save(tmp_path, "browser", pair := make())
+    one.post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
+    one.patch("/1.0", {"config": {"core.https_allowed_origin": "https://evil"}})
+    one.post("/1.0/containers?target=m2", {"name": "far", "source": {"type": "none"}})
+    asked = ("-HOrigin: https://evil", "-d", '{"migration": true}', f"{url}/1.0/containers/far")
+    made: Any = curl(one, *asked, pair=(tmp_path / "browser.crt", tmp_path / "browser.key"))[1]
+    one.patch("/1.0", {"config": {"core.https_allowed_origin": ""}})
+    cluster[2].get("/1.0/profiles")  # It has heard of that.
+    socket = f"{url}{made['operation']}/websocket?secret={made['metadata']['metadata']['control']}"
+    assert curl(one, "-m3", "-o/dev/null", *(f"-H{header}" for header in _UPGRADE), socket)[0] == 403
