@@ -109,6 +109,7 @@ for _ in range(50):
 
 def test_a_stranger_who_hangs_up_on_the_refusal_of_a_websocket_leaves_no_traceback(server: Daemon) -> None:
     assert server.host is not None
+    server.patch("/1.0", {"config": {"core.https_address": server.address}})  # An odd PUT above has unset it.
     before = len(server.output())
     run(*server.host.enter, sys.executable, "-c", _HANG_UP, server.address.partition(":")[0])
     server.get("/1.0")

@@ -36,7 +36,7 @@ async def _alone(tmp_path: Path, nursery: trio.Nursery) -> tuple[SimpleNamespace
     store, listener = Store(log, 1), SimpleNamespace(show=lambda *_: None)
     members = SimpleNamespace(reachable=lambda: {1})
     node = SimpleNamespace(
-        directory=tmp_path, store=store, member=1, own=own, shown=own, locks=Locks(), members=members
+        directory=tmp_path, store=store, log=log, member=1, own=own, shown=own, locks=Locks(), members=members
     )
     return node, Endpoints(cast(Node, node), cast(Listener, listener))
 
