@@ -10,7 +10,7 @@ import click
 
 from lxdnode.node.cli.client import ApiError, Client, state_directory
 from lxdnode.node.cli.lifecycle import directory_option
-from lxdnode.node.cli.output import format_option, progress, show, show_losses
+from lxdnode.node.cli.output import format_option, progress, show, show_losses, visible
 from lxdnode.node.settings.keys import with_port
 from lxdnode.node.wire.fingerprint import fingerprint_of_pem
 
@@ -62,7 +62,7 @@ def status(directory: str | None, style: str) -> None:
         click.echo(f"leader {leader}, term {store['term']}, index {store['applied']}, level {level}")
     show(answer["members"], _STATUS, style)
     for line in _trouble(answer) if style == "table" else ():
-        click.echo(line)
+        click.echo(visible(line))
 
 
 def _reserve(answer: dict[str, Any]) -> str:

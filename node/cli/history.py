@@ -10,7 +10,7 @@ import yaml
 
 from lxdnode.node.cli.client import Client, state_directory
 from lxdnode.node.cli.lifecycle import directory_option
-from lxdnode.node.cli.output import format_option, show
+from lxdnode.node.cli.output import format_option, show, visible
 
 _COLUMNS = ("index", "time", "author", "member", "request")
 _PAGE = 1000
@@ -106,7 +106,7 @@ def _described(row: dict[str, Any]) -> str:
     for change in row["changes"]:
         lines += [f"  {change['key']}", *(f"    {line}" for line in _difference(change["before"], change["after"]))]
     lines += [f"  {one['action']} {one['source']}" for one in row["events"]]
-    return "\n".join(lines) + "\n"
+    return "\n".join(map(visible, lines)) + "\n"
 
 
 def _difference(before: Any, after: Any) -> list[str]:

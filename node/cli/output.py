@@ -46,10 +46,10 @@ def _show_table(rows: Sequence[dict[str, Any]], columns: Sequence[str]) -> None:
 def _text(value: object) -> str:
     if isinstance(value, bool):
         return "YES" if value else "NO"
-    return "" if value is None else _visible(str(value))
+    return "" if value is None else visible(str(value))
 
 
-def _visible(text: str) -> str:
+def visible(text: str) -> str:
     """With escapes for what a terminal would obey, or not show: others have chosen names, versions and requests."""
     return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
 
@@ -66,4 +66,4 @@ def show_losses(lost: Sequence[str]) -> None:
     if lost:
         click.echo("Given up (its data stay where they are):")
     for one in sorted(lost):
-        click.echo(f"  {one}")
+        click.echo(f"  {visible(one)}")

@@ -68,3 +68,5 @@ def test_a_joiner_does_not_hide_in_the_only_list_that_has_it(server: Daemon, tmp
         said = server.command("cluster", "status", "--format", style).stdout.decode()
         assert r"[hidden]\u200b" in said
         assert "\x1b" not in said
+    history = server.command("history", "--diff", "--since", "0").stdout.decode()
+    assert r"[hidden]\u200b" in history and "\u200b" not in history
