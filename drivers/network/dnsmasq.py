@@ -25,6 +25,7 @@ _USERS = ("lxd", "nobody")
 _LINK, _PID_FILE = "dnsmasq.pid", "private/dnsmasq.pid"
 """dnsmasq gives its pid file to its account, under which others may run too: so it lies where only root comes, and a
 link has the usual name. For a dnsmasq that an earlier version has started, the file itself has that name."""
+_SESSION = "private/dnsmasq.session"
 _DIGITS = 8
 """More than any pid has, and too few for a number that the kernel cannot be asked about."""
 
@@ -53,6 +54,8 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
     wanted_raw = config.get("raw.dnsmasq", "") + "\n"
     command = command_line(network, directory, config)
     if _running(directory) == command and raw.exists() and raw.read_text() == wanted_raw:
+        if not (directory / _SESSION).exists():  # An earlier version has started it.
+            _note_session(directory)
         return
     await stop(directory)
     raw.write_text(wanted_raw)
@@ -63,6 +66,7 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
         if "is not installed" in str(error):
             raise DriverError("dnsmasq is required for LXD managed bridges.") from None
         raise
+    _note_session(directory)
 
 
 def _hide_pid_file(directory: Path) -> None:
@@ -77,18 +81,31 @@ async def stop(directory: Path) -> None:
 
     So with its children, also those of one that has died: each serves a connection for as long as a container likes,
     up to some minutes, and has the sockets that the next dnsmasq needs."""
+    session = _note_session(directory)
     await _end(_open(directory))
-    for pid in await trio.to_thread.run_sync(_all, directory):
+    for pid in await trio.to_thread.run_sync(_all, session) if session else ():
         await _end(_open(directory, pid))
 
 
-def _all(directory: Path) -> list[int]:
-    """The processes of a network's dnsmasq. Blocks."""
+def _note_session(directory: Path) -> int:
+    """The session of a network's dnsmasq, or of the last one; 0 for none. Its children have it, and nobody can enter
+    it. Rejected: their name, which any process of that account can take, and then never tell its command line."""
+    session = 0
+    with suppress(OSError, ValueError):
+        if _running(directory) is None:
+            return _noted(directory / _SESSION)
+        session = os.getsid(_noted(directory / _LINK))
+        (directory / _SESSION).write_text(str(session))
+    return session
+
+
+def _all(session: int) -> list[int]:
+    """The processes of a session. Blocks."""
     found = []
-    for folder in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # The name first: it is read without waiting for the process.
-            if (folder / "comm").read_bytes() == b"dnsmasq\n" and _running(directory, int(folder.name)):
-                found.append(int(folder.name))
+    for pid in (int(folder.name) for folder in Path("/proc").glob("[0-9]*")):
+        with suppress(OSError):
+            if os.getsid(pid) == session:
+                found.append(pid)
     return found
 
 

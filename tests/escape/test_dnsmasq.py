@@ -1,12 +1,14 @@
 """Root inside a container against the server of names and addresses of a network."""
 
+import os
+import signal
 import subprocess
 
 import pytest
 
 from tests.escape.conftest import Guest
 from tests.escape.test_networks import inside
-from tests.harness.daemons import within
+from tests.harness.daemons import Daemon, within
 
 pytestmark = pytest.mark.slow
 
@@ -21,12 +23,25 @@ with socket.create_connection(("10.95.0.1", 53)) as own:
 """
 
 
-def test_an_open_connection_keeps_no_dnsmasq_from_starting(guest: Guest) -> None:
+@pytest.mark.parametrize("has_died", [False, True])
+def test_an_open_connection_keeps_no_dnsmasq_from_starting(guest: Guest, has_died: bool) -> None:
     """A child of dnsmasq serves it, and has all the sockets of its parent."""
     guest.power("start")
     within(20, "it has a router by DHCP", lambda: "default" in guest.run("ip route")[1])
     with subprocess.Popen([*inside(guest), _HOLD], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline()
-        guest.server.lxc("network", "set", "lxdbr0", "dns.domain", "other")
+        if has_died:
+            os.kill(int((guest.server.directory / "networks/lxdbr0/dnsmasq.pid").read_text()), signal.SIGKILL)
+        guest.server.lxc("network", "set", "lxdbr0", "dns.domain", f"other{has_died:d}")
         assert guest.run("udhcpc -n -q -t 3 -T 1 -i eth0 -s /bin/true")[0] == 0
+
+
+def test_no_other_process_of_its_account_is_asked_for_its_command_line(server: Daemon) -> None:
+    """With locked memory it would never tell. This one shows by its end that it was asked, and holds up nobody."""
+    note = server.directory / "networks/lxdbr0/dnsmasq.pid"
+    argv = ["sh", "-c", "printf dnsmasq >/proc/self/comm; echo; read line; echo alive", f"--pid-file={note}"]
+    with subprocess.Popen(argv, user=note.stat().st_uid, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        assert other.stdout is not None and other.stdout.readline()
+        server.lxc("network", "set", "lxdbr0", "dns.domain", "third")
+        assert other.communicate()[0] == b"alive\n"
