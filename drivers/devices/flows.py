@@ -10,6 +10,7 @@ import socket
 import struct
 import subprocess
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
@@ -48,8 +49,8 @@ def keep(note: Path, protocol: str, host: str, ports: Iterable[int], target: str
 def end(note: Path) -> None:
     """Ends the connections that a file notes, and removes it. A failure is logged: it must keep no device. Blocks."""
     try:
-        if noted := note.read_bytes():  # A power cut can leave it empty.
-            _forget(msgspec.json.decode(noted, type=_Flows))
+        with suppress(msgspec.DecodeError):  # A full disk or a power cut has cut it short: there are none then.
+            _forget(msgspec.json.decode(note.read_bytes(), type=_Flows))
     except (OSError, subprocess.CalledProcessError) as error:
         words = "the connections through a removed proxy go on: install conntrack, and end them with that"
         logger.warning(words, note=str(note), error=str(error))

@@ -77,3 +77,13 @@ def test_connections_to_many_ports_hold_up_no_stop(networked: Guest) -> None:
     networked.power("stop")
     assert time.monotonic() - began < unhurried(5)
     assert "sport=40000" not in on_host(networked, "conntrack", "--dump", "--dst-nat")
+
+
+def test_half_a_note_keeps_no_device(networked: Guest) -> None:
+    """A disk that root inside has filled takes only the first blocks of a note with many ports."""
+    ports = {"listen": "udp:10.244.44.1:7000-8999", "connect": "udp:10.244.44.9:7000-8999"}
+    networked.plug(wide={"type": "proxy", "bind": "host", "nat": "true", **ports})
+    note = networked.server.directory / "devices" / networked.name / "flows.wide.nat"
+    note.write_bytes(note.read_bytes()[:4096])
+    networked.server.lxc("config", "device", "remove", networked.name, "wide")
+    assert not note.exists()
