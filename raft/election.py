@@ -105,6 +105,8 @@ class Election:
             self._send(member, {"type": "stale", "term": self._core.term})
         elif self._guard.is_behind_its_loss and "who_forgot_elects_nobody" not in self._off:
             return
+        elif not self._journal.settled:
+            return  # Promises would wait for the disk and leave together: all who asked would stand at the same moment.
         elif not self._leader_lives(now) and self._is_current(member, message):
             self._send(member, {"type": "prevote_ok", "term": self._core.term, "asked": message["term"]})
 

@@ -104,6 +104,23 @@ def test_voters_whose_disks_are_all_slow_elect_a_leader(seed: int, monkeypatch: 
     assert world.run(30, lambda: any(member.running.core.established for member in world.members.values()))
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_two_voters_that_need_one_with_a_slow_disk_do_not_split_the_votes_for_ever(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both ask it while it writes. If it answered when it is done, they would stand at the same moment, each time."""
+    world = World(seed)
+    leader = world.lead(5)
+    world.run(1)
+    gone, slow, *fast = (member for member in world.members.values() if member is not leader)
+    world.delay = (0.0002, 0.0005)
+    monkeypatch.setattr(world, "disk_delay", lambda disk: 1.5 if disk is slow.disk else 0.003)
+    for member in (leader, gone, slow):
+        world.kill(member.number, power=False)
+    world.start(slow.number)
+    assert world.run(20, lambda: any(member.running.core.established for member in (slow, *fast)))
+
+
 def test_who_has_lost_its_vote_leads_until_the_last_voter_knows_of_it() -> None:
     """That one led, and a power cut took the entry from its disk: it cannot be elected by who has the entry."""
     lone = _demoted((2,))
