@@ -6,6 +6,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 
+import structlog
 import trio
 
 from lxdnode.drivers.command import run
@@ -13,6 +14,7 @@ from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import tree
 
+logger = structlog.get_logger(__name__)
 FILES = "disks"
 """The directory below the state directory in which the files of pools are."""
 GIB = 1 << 30
@@ -61,6 +63,15 @@ async def grow(file: Path, size: str, spread: Callable[[], Awaitable[object]]) -
 async def loop_of(file: Path) -> str:
     """The block device that shows a file, "" for none. DriverError."""
     return os.fsdecode(await run("losetup", "--noheadings", "--output", "NAME", "--associated", file)).strip()
+
+
+async def bypass_cache(file: Path) -> None:
+    """Has the loop device of a file read and write the disk itself. Else all is in memory twice, and each sync of the
+    pool copies it first. Some file systems and disks cannot, and go on as before."""
+    try:
+        await run("losetup", "--direct-io=on", await loop_of(file))
+    except DriverError as error:
+        logger.info("the file of a pool stays in the host's cache", file=str(file), why=str(error))
 
 
 def given(source: str) -> Path:

@@ -9,6 +9,7 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.btrfs import disk
 from lxdnode.drivers.storage.registry import find
 from tests.harness.block import loop_device
+from tests.harness.namespaces import run
 
 
 async def test_a_device_is_taken_on_which_a_daemon_that_died_has_made_the_pool(tmp_path: Path) -> None:
@@ -24,3 +25,19 @@ async def test_a_device_is_taken_on_which_a_daemon_that_died_has_made_the_pool(t
         await pool.mount()
         assert await pool.has_volume(Volume(Kind.CUSTOM, "v"))
         await pool.delete()
+
+
+@pytest.mark.parametrize(("below", "is_direct"), [("ext4", True), ("ramfs", False)])
+async def test_the_file_of_a_pool_is_not_cached_where_that_can_be(tmp_path: Path, below: str, is_direct: bool) -> None:
+    (state := tmp_path / "state").mkdir()
+    with loop_device(tmp_path) as device:
+        run("mkfs.ext4", "-q", device)
+        run("mount", "-t", below, device, str(state))
+        try:
+            pool = find("btrfs")(state, "p1", await find("btrfs")(state, "p1", {"size": "256MiB"}).create())
+            said = run("losetup", "--noheadings", "--output", "DIO", "--associated", pool.config["source"])
+            await pool.create_volume(Volume(Kind.CUSTOM, "v"))
+            await pool.delete()
+        finally:
+            run("umount", "--lazy", str(state))
+    assert int(said) == is_direct

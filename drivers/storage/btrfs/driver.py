@@ -119,6 +119,7 @@ class Btrfs(Dir, Sender):
             await run("mount", "-t", "btrfs", "-o", options, f"UUID={self._uuid}", self.mount_point)
         else:
             await run("mount", "-t", "btrfs", "-o", f"loop,{options}", self._file, self.mount_point)
+            await disks.bypass_cache(self._file)
         close_pool(self.mount_point)
 
     async def grow(self) -> None:
