@@ -22,7 +22,7 @@ from lxdnode.node.members import rules
 from lxdnode.node.members.members import BLOCKED, Condition, condition, program
 from lxdnode.node.members.records import STANDALONE, Member
 from lxdnode.node.store.documents import View
-from lxdnode.node.wire.keypair import check, is_own_make, make
+from lxdnode.node.wire.keypair import check
 
 
 @route("GET", "/1.0/cluster", extension="clustering", answer=Cluster)
@@ -110,16 +110,14 @@ async def rename_member(call: Call) -> Response:
 async def remove_member(call: Call) -> Response:
     """Takes a member out of the cluster; `?force=1` also when it holds containers or cannot be reached. One that is to
     remove itself has another one do it: its own log ends before it would learn of the outcome."""
-    joiner, force = rules.joining(await call.view(), call.arguments["name"]), call.query.get("force") == "1"
-    if joiner is not None and not await call.parts.cluster.drop(joiner.number):
-        if force and is_own_make(call.node.shown.certificate):  # It was given the key.
-            await call.parts.endpoints.replace_shared(make(), call.caller.author, call.request)
+    name, force, removals = call.arguments["name"], call.query.get("force") == "1", call.parts.cluster.removals
+    if rules.joining(await call.view(), name) and await removals.remove_joiner(name, force, call.caller.author):
         return empty()
-    leaving = rules.named(call.node.store.view(), call.arguments["name"])
+    leaving = rules.named(call.node.store.view(), name)
     others = call.node.members.reachable() - {call.node.member}
     if leaving.number == call.node.member and others:
         return forward(call, min(others))
-    await call.parts.cluster.remove(leaving.name, force, call.caller.author)
+    await removals.remove(leaving.name, force, call.caller.author)
     return empty()
 
 

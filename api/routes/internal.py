@@ -11,7 +11,7 @@ from lxdnode.api.route import route
 from lxdnode.node.cluster import status
 from lxdnode.node.errors import Forbidden, NotFound, Unavailable
 from lxdnode.node.members.joiner import Joiner
-from lxdnode.node.members.trust import check_lasts
+from lxdnode.node.members.trust import check_lasts, is_valid
 from lxdnode.node.store.documents import View
 from lxdnode.node.wire.keypair import check
 
@@ -88,8 +88,8 @@ async def accept_member(call: Call) -> Response:
     check = await call.parts.configuration.admit(joiner.password, is_trusted=is_trusted)
     if not call.caller.peer.certificate:
         raise Forbidden("a joining server must show its certificate")
-    if not is_trusted and not call.caller.peer.signed:
-        raise Forbidden("a joining server needs a certificate that the CA has issued: see lxd-node certificate")
+    if not is_trusted and call.node.authority is not None and not is_valid(call.caller.peer):
+        raise Forbidden("a joining server needs a valid certificate that the CA has issued: see lxd-node certificate")
 
     def check_both(view: View) -> None:
         check_lasts(call.caller, view)
@@ -125,4 +125,4 @@ async def drop_member(call: Call) -> Response:
     body = await call.json(Drop)
     if call.caller.member is None:
         raise Forbidden()
-    return sync({"joined": await call.parts.cluster.drop(body.number)})
+    return sync({"joined": await call.parts.cluster.removals.drop(body.number)})

@@ -1,6 +1,6 @@
 """How this server comes out of its cluster: empty, or with what only it has.
 
-Owns that nothing is lost on the way; refuses to take a member out (`membership.py` does, on another one)."""
+Owns that nothing is lost on the way; refuses to take a member out (`removals.py` does, on another one)."""
 
 from dataclasses import replace
 

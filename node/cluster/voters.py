@@ -8,7 +8,7 @@ import msgspec
 import structlog
 import trio
 
-from lxdnode.node.cluster.membership import Membership
+from lxdnode.node.cluster.removals import Removals
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.members.rules import find_member
@@ -34,7 +34,7 @@ JOIN_LIMIT = 60.0
 AUTHOR, REQUEST = "leader", "voters"
 
 
-async def keep(node: Node, cluster: Membership, own: Log) -> None:
+async def keep(node: Node, removals: Removals, own: Log) -> None:
     """Makes the next change whenever this member leads, until cancelled."""
     async with own.watch(MEMBERS.name) as changes:
         while True:
@@ -42,13 +42,13 @@ async def keep(node: Node, cluster: Membership, own: Log) -> None:
             with trio.move_on_after(LOOK):
                 await anext(changes)
             try:
-                await _step(node, cluster, own)
+                await _step(node, removals, own)
             except (NodeError, LogError) as error:
                 # The lead or the quorum was lost meanwhile: who leads next goes on.
                 logger.info("voters not changed", error=str(error))
 
 
-async def _step(node: Node, cluster: Membership, own: Log) -> None:
+async def _step(node: Node, removals: Removals, own: Log) -> None:
     """Makes the changes that are due, one right after the other: between two promotions an even number votes, and the
     loss of one member more than before would cost the quorum."""
     is_tried = False
@@ -64,7 +64,7 @@ async def _step(node: Node, cluster: Membership, own: Log) -> None:
             await _try_disks(node, own, change)
             is_tried = True
     for number in [number for number, age in own.liveness().items() if age > JOIN_LIMIT]:
-        await node.store.transact(partial(cluster.forget_join, number=number), author=AUTHOR, request=REQUEST)
+        await node.store.transact(partial(removals.forget_join, number=number), author=AUTHOR, request=REQUEST)
 
 
 def _situation(node: Node, own: Log) -> tuple[int, set[int], frozenset[int]]:

@@ -209,14 +209,17 @@ class Trust:
 
     def is_client(self, peer: Peer) -> bool:
         """Whether its certificate is among the trusted ones, and valid now."""
-        if not peer.signed or self._store.view().get(CERTIFICATES, peer.fingerprint) is None:
-            return False
-        now = datetime.datetime.now(datetime.UTC)
-        try:
-            certificate = x509.load_der_x509_certificate(peer.certificate)
-            return certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc
-        except (ValueError, x509.InvalidVersion):  # An older version has taken it.
-            return False
+        return self._store.view().get(CERTIFICATES, peer.fingerprint) is not None and is_valid(peer)
+
+
+def is_valid(peer: Peer) -> bool:
+    """Whether its certificate is within its dates, and of the CA if there is one."""
+    now = datetime.datetime.now(datetime.UTC)
+    try:
+        certificate = x509.load_der_x509_certificate(peer.certificate)
+        return peer.signed and certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc
+    except (ValueError, x509.InvalidVersion):  # An older version may have trusted it.
+        return False
 
 
 def check_lasts(caller: Caller, view: View) -> None:

@@ -20,7 +20,7 @@ import os, sys, threading, time, trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.registry import find
 from lxdnode.node import cli, durable
-from lxdnode.node.cluster import membership
+from lxdnode.node.cluster import removals
 from lxdnode.node.cluster.join import Join
 from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.sessions import Session
@@ -56,7 +56,7 @@ Session.end, durable.sync_folder = end, sync_folder
 os.fdatasync, find("dir").create = slow, create
 Join._catch_up, Nouns.settle_own = held("caught-up", Join._catch_up), held("parts", Nouns.settle_own)
 Endpoints._await_others, Nouns.remove_own = held("key", Endpoints._await_others), held("emptied", Nouns.remove_own)
-membership.LEAVE_LIMIT = 8.0
+removals.LEAVE_LIMIT = 8.0
 cli.main()
 """
 _VOLUMES = "/1.0/storage-pools/{}/volumes/custom"

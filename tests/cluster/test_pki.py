@@ -64,7 +64,7 @@ def test_the_password_lets_no_server_join_that_the_ca_does_not_know(
     guarded.put("/1.0/cluster", {"server_name": "first", "enabled": True})
     joiner = json.dumps({"name": "second", "address": "second:8443", "password": PASSWORD, "level": LEVEL})
     url, files = f"https://{guarded.address}", (tmp_path / "client.crt", tmp_path / "client.key")
-    for pair, status in ((make(), 403), (issued(signer), 200)):
+    for pair, status in ((make(), 403), (issued(signer, expired=True), 403), (issued(signer), 200)):
         show(tmp_path, "client", pair, signer)
         accepted = curl(guarded, "-d", joiner, f"{url}/internal/cluster/accept", pair=files)[0]
         assert (accepted, curl(guarded, f"{url}/1.0/profiles", pair=files)[0]) == (status, status)

@@ -77,7 +77,7 @@ def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
 
 def test_who_removes_another_may_die(three: Cluster) -> None:
     """The one that was leaving would never vote again, and the next that fell would take the cluster with it."""
-    source = "node/cluster/membership.py"
+    source = "node/cluster/removals.py"
     lines = (SOURCES / source).read_text().splitlines()
     waits = next(number for number, line in enumerate(lines, 1) if "did not give up its vote" in line)
     three[2].end()
@@ -318,7 +318,7 @@ def test_so_is_one_with_more_images_than_one_change_can_delete(three: Cluster) -
 
 def _die_before_the_pieces(remover: Daemon, removed: Daemon) -> None:
     """Has a member end between a removal by force and the documents that follow it."""
-    source = "node/cluster/membership.py"
+    source = "node/cluster/removals.py"
     lines = (SOURCES / source).read_text().splitlines()
     pieces = next(number for number, line in enumerate(lines, 1) if "self._nouns, leaving.number)" in line)
     remover.end()

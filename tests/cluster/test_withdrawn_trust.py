@@ -106,7 +106,8 @@ def test_a_server_that_never_ends_its_join_can_be_removed(
     assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner(name, PASSWORD))) == 200
     given = (cluster[1].directory / "cluster.key").read_text()
     cluster[1].command("cluster", "remove", name, *options)
-    assert ((cluster[1].directory / "cluster.key").read_text() != given) == bool(options)
+    key = cluster[1].directory / "cluster.key"
+    within(5, "it has another key if it was forced", lambda: (key.read_text() != given) == bool(options))
     assert _status(_post(cluster[1], tmp_path, "/1.0/profiles", {"name": name})) == 403
 
 
@@ -160,3 +161,13 @@ def test_a_certificate_that_cannot_be_read_is_not_trusted(server: Daemon, tmp_pa
     save(tmp_path, "client", pair_of_odd_version())
     added = _status(_post(server, tmp_path, "/1.0/certificates", {"type": "client", "password": PASSWORD}))
     assert (added, _status(_post(server, tmp_path, "/1.0/profiles", {"name": "odd"}))) == (400, 403)
+
+
+def test_a_joiner_goes_in_one_change_with_the_key_that_it_was_given(cluster: Cluster, tmp_path: Path) -> None:
+    """After a failure between two, the removal could not be repeated, and the cluster kept that key."""
+    save(tmp_path, "client", make())
+    assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner("once", PASSWORD))) == 200
+    before = cluster[1].get("/internal/cluster/status")["store"]["applied"]
+    cluster[1].command("cluster", "remove", "once", "--force")
+    rows = json.loads(cluster[1].command("history", "--diff", "--since", str(before), "--format", "json").stdout)
+    assert any({"members", "cluster"} <= {one["key"].partition("/")[0] for one in row["changes"]} for row in rows), rows

@@ -41,7 +41,7 @@ def pair_of_odd_version() -> KeyPair:
     return KeyPair(ssl.DER_cert_to_PEM_cert(bytes(der)), pair.key)
 
 
-def issued(authority: KeyPair, address: str = "127.0.0.1") -> KeyPair:
+def issued(authority: KeyPair, address: str = "127.0.0.1", *, expired: bool = False) -> KeyPair:
     """A pair whose certificate another one has signed, for a server at `address` or for a client."""
     issuer = x509.load_pem_x509_certificate(authority.certificate.encode())
     key = ec.generate_private_key(ec.SECP384R1())
@@ -51,7 +51,7 @@ def issued(authority: KeyPair, address: str = "127.0.0.1") -> KeyPair:
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(issuer.not_valid_before_utc)
-        .not_valid_after(issuer.not_valid_after_utc)
+        .not_valid_after(issuer.not_valid_before_utc if expired else issuer.not_valid_after_utc)
         .add_extension(names, critical=False)
         .sign(_private(authority), hashes.SHA384())
     )

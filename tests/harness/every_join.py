@@ -28,6 +28,7 @@ FILES = (
     "node/cluster/join.py",
     "node/cluster/accept.py",
     "node/cluster/membership.py",
+    "node/cluster/removals.py",
     "node/members/rules.py",
     "node/cluster/nouns.py",
     "node/cluster/voters.py",

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 import trio
 
-from lxdnode.node.cluster import membership, voters
+from lxdnode.node.cluster import removals, voters
 from lxdnode.node.durable import Notes
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.members import rules
@@ -22,11 +22,11 @@ from tests.harness.changes import member_put
 from tests.harness.logs import Cluster, change, within
 
 
-def _membership(log: Log, directory: Path) -> membership.Membership:
+def _removals(log: Log, directory: Path) -> removals.Removals:
     number = log.identity.member
     node: Any = SimpleNamespace(store=Store(log, number), log=log, member=number, locks=Locks(), shown=make())
     node.notes, node.members = Notes(directory / f"notes{number}"), SimpleNamespace(reachable=set)
-    return membership.Membership(node, *[cast(Any, None)] * 4)
+    return removals.Removals(node, cast(Any, None))
 
 
 async def test_who_does_not_give_up_its_vote_in_time_stays_a_member(
@@ -42,9 +42,9 @@ async def test_who_does_not_give_up_its_vote_in_time_stays_a_member(
         draft.put(MEMBERS, "3", Member(number=3, name="m3", voter=True))
 
     await store.transact(rule, author="test", request="name it")
-    monkeypatch.setattr(membership, "LEAVE_LIMIT", 0.2)
+    monkeypatch.setattr(removals, "LEAVE_LIMIT", 0.2)
     with pytest.raises(Unavailable, match="m3 did not give up its vote"):
-        await _membership(log, tmp_path).remove("m3", force=True, author="test")
+        await _removals(log, tmp_path).remove("m3", force=True, author="test")
     found = store.view().get(MEMBERS, "3")
     assert found is not None
     assert found.phase == "member"
@@ -61,9 +61,9 @@ async def test_a_late_take_back_leaves_the_removal_by_another_member_alone(
 
     store, third = Store(cluster.logs[1], 1), Member(number=3, name="m3", voter=True)
     await store.transact(lambda draft: draft.put(MEMBERS, "3", third), author="test", request="name it")
-    nursery.start_soon(_membership(cluster.logs[2], tmp_path).remove, "m3", True, "test")
+    nursery.start_soon(_removals(cluster.logs[2], tmp_path).remove, "m3", True, "test")
     await within(5, lambda: phase() == "leaving")
-    await _membership(cluster.logs[1], tmp_path)._keep(3, "test")
+    await _removals(cluster.logs[1], tmp_path)._keep(3, "test")
     assert phase() == "leaving"
 
 

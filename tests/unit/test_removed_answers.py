@@ -7,11 +7,11 @@ from typing import Any, cast
 import trio
 import trio.testing
 
-from lxdnode.node.cluster.membership import Membership
+from lxdnode.node.cluster.removals import Removals
 
 
 async def _tell_reset(stream: trio.abc.Stream) -> None:
-    await Membership._tell_reset(cast(Any, None), cast(Any, SimpleNamespace(name="m2")), stream)
+    await Removals._tell_reset(cast(Any, None), cast(Any, SimpleNamespace(name="m2")), stream)
 
 
 async def test_an_endless_answer_is_not_kept(nursery: trio.Nursery) -> None:
