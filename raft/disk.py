@@ -122,7 +122,12 @@ class Directory:
         return max(found.f_bavail, found.f_bfree - withheld) * found.f_frsize if found.f_blocks else sys.maxsize
 
     def names(self) -> list[str]:
-        return os.listdir(self._directory)  # noqa: PTH208 - of a descriptor
+        # A descriptor has one position: threads that list the same one miss names, or get them twice.
+        descriptor = os.open(".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=self._directory)
+        try:
+            return os.listdir(descriptor)  # noqa: PTH208 - of a descriptor
+        finally:
+            os.close(descriptor)
 
     def size(self, name: str) -> int:
         return os.stat(name, dir_fd=self._directory).st_size

@@ -1,13 +1,16 @@
-"""What other members tell of the past takes no room that the present needs."""
+"""What other members tell of the past takes no room that the present needs, and who reads it disturbs nobody."""
 
 import errno
 import random
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 import trio
 
-from lxdnode.raft.archive import Chunk, Files
+from lxdnode.raft.archive import Chunk, Files, forwards
 from lxdnode.raft.disk import Directory
 from lxdnode.raft.log import Log
 from lxdnode.raft.state import State
@@ -42,3 +45,19 @@ def test_a_part_that_does_not_fit_gives_its_room_back(monkeypatch: pytest.Monkey
     with pytest.raises(OSError, match="no space"):
         Files(disk).insert([Chunk(1, 9, 0.0)])
     assert not disk.names()
+
+
+def test_a_history_that_is_read_while_it_is_pruned_is_all_there(tmp_path: Path) -> None:
+    """Threads that listed the directory at once got no files, or each twice: then there seemed to be too many bytes."""
+    chunks = [Chunk(after, after + 1, 1.0) for after in range(1, 9)]
+    with closing(Directory(tmp_path)) as disk, ThreadPoolExecutor() as threads:
+        files = Files(disk, segment_limit=1, total_limit=500)
+        files.write(deque(chunks), sync=False)
+
+        def count_misses() -> int:
+            return sum(next(forwards(disk, 8), None) != chunks[-1:] for _ in range(5000))
+
+        readers = [threads.submit(count_misses) for _ in range(3)]
+        while not all(reader.done() for reader in readers):
+            files.prune(0.0)
+        assert (len(disk.names()), sum(reader.result() for reader in readers)) == (len(chunks), 0)
