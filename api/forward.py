@@ -163,6 +163,7 @@ async def tunnel(
     """Connects a client's websocket request with `member`, bytes both ways, until either side ends. `http` is the
     client's connection as h11 knows it, after the request's head."""
     async with links.open(member, caller, fresh=True) as link:
+        link.is_last = True  # Also after a refusal, which any stranger can get.
         headers = [*_headers(caller, scope["headers"]), (b"connection", b"Upgrade")]
         await link.send(h11.Request(method="GET", target=_target(scope), headers=headers), h11.EndOfMessage())
         head = await link.next()

@@ -37,6 +37,8 @@ class Link:
         self.name = name
         self.reused = reused
         self.connection = h11.Connection(h11.CLIENT)
+        self.is_last = False
+        """Whether the member hangs up after this exchange, and does not say so."""
 
     async def send(self, *events: Any) -> None:
         """Sends parts of the request. Broken when the member has closed."""
@@ -87,7 +89,7 @@ class Links:
         try:
             yield link
         finally:
-            if link.is_done and not self._closed:
+            if link.is_done and not link.is_last and not self._closed:
                 self._keep(key, link.stream)
             else:
                 await trio.aclose_forcefully(link.stream)

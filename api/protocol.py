@@ -314,7 +314,9 @@ class Protocol(H11Protocol):
         """The answer to what is no HTTP, in JSON like every other."""
         if self.connection.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             self._accepted.cut_short = True
-            await self._send_whole(responses.error(status_code, "malformed HTTP request"))
+            response = responses.error(status_code, "malformed HTTP request")
+            response.headers["Connection"] = "close"  # Else a member would keep it for the request of another client.
+            await self._send_whole(response)
 
     async def _recycle(self) -> None:
         """Makes the connection ready for the next request, or ends it."""

@@ -16,6 +16,7 @@ from lxdnode.api.route import route
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.members import peers
 from lxdnode.node.operations.operations import Operation, operation_id
+from lxdnode.node.wire.heads import MOST_HEADERS
 from lxdnode.node.wire.sockets import Sockets, receive_into
 from tests.harness.api import Client, Site, cluster, left, routes_of
 
@@ -97,7 +98,12 @@ async def sink_box(call: Call) -> Response:
     return responses.empty()
 
 
-ROUTES = routes_of(a=show_box, b=fill_box, c=change_box, d=drop_box, e=read_box, f=shake_box, g=sink_box)
+@route("GET", "/public", guest=True)
+async def show_public(call: Call) -> Response:
+    return await show_box(call)
+
+
+ROUTES = routes_of(a=show_box, b=fill_box, c=change_box, d=drop_box, e=read_box, f=shake_box, g=sink_box, h=show_public)
 
 
 async def test_a_request_is_answered_by_its_owner_in_the_name_of_its_client(tmp_path: Path) -> None:
@@ -352,12 +358,23 @@ async def test_a_member_that_is_not_heard_any_more_is_given_up(tmp_path: Path, m
 
 async def test_no_large_body_of_a_stranger_is_kept_for_another_member(tmp_path: Path) -> None:
     """Hundreds can ask at once for a public image that another member has."""
-
-    @route("GET", "/public", guest=True)
-    async def show_public(call: Call) -> Response:
-        return await show_box(call)
-
-    async with cluster(tmp_path, 2, routes_of(a=show_public)) as (a, _):
+    async with cluster(tmp_path, 2, ROUTES) as (a, _):
         stranger = await a.dial()
         assert (await stranger.ask("GET", "/public", b"{}")).status == 200
         assert (await stranger.ask("GET", "/public", bytes(100_000))).status == 413
+
+
+@pytest.mark.parametrize("refused", ["websocket", "head"])
+async def test_a_stranger_leaves_no_ending_connection_for_the_changes_of_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refused: str
+) -> None:
+    """The owner hangs up after these refusals. Its goodbye may still be on its way when the next request leaves."""
+    monkeypatch.setattr("lxdnode.api.links._has_ended", lambda _stream: False)
+    async with cluster(tmp_path, 2, ROUTES) as (a, _):
+        stranger = await a.dial()
+        if refused == "websocket":
+            assert (await stranger.upgrade(f"/1.0/operations/{operation_id(2, 1)}/websocket?secret=x")).status == 404
+        else:
+            headers = {f"x-{number}": "1" for number in range(MOST_HEADERS - 2)}  # The first member adds its own.
+            assert (await stranger.ask("GET", "/public", headers=headers)).status == 431
+        assert (await a.ask("DELETE", "/box")).status == 200
