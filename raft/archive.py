@@ -201,6 +201,7 @@ class Files:
             return
         if self._tail:
             self._disk.sync(self._tail.name)
+            self._disk.release(self._tail.name)
         self._tail = Tail(self._disk, self._publish(chunk, data), len(data))
         self._drop(0.0)
 

@@ -61,3 +61,9 @@ def test_a_history_that_is_read_while_it_is_pruned_is_all_there(tmp_path: Path) 
         while not all(reader.done() for reader in readers):
             files.prune(0.0)
         assert (len(disk.names()), sum(reader.result() for reader in readers)) == (len(chunks), 0)
+
+
+def test_segments_that_are_full_are_not_held_open(tmp_path: Path) -> None:
+    with closing(Directory(tmp_path)) as disk:
+        Files(disk, segment_limit=1).write(deque(Chunk(after, after + 1, 1.0) for after in range(1, 9)), sync=False)
+        assert sum(one.resolve().parent == tmp_path for one in Path("/proc/self/fd").iterdir()) <= 1
