@@ -103,6 +103,27 @@ def test_rights_on_the_host_are_named_and_refused(server: Daemon, files: bytes, 
     server.delete("/1.0/profiles/strong")
 
 
+@pytest.mark.parametrize(
+    "hook",
+    [{"nvidia.runtime": "true"}, {"raw.lxc": "lxc.hook.mount = /bin/true"}, {"raw.lxc": "lxc.include = /dev/null"}],
+)
+def test_a_backup_gives_the_hooks_of_the_default_profile_no_environment(
+    server: Daemon, files: bytes, hook: dict[str, str]
+) -> None:
+    """They run among the files of the host, and bash runs what this variable says."""
+    usual = server.get("/1.0/profiles/default")
+    evil = {"profiles": ["default"], "config": {"environment.BASH_ENV": "$(id)"}}
+    server.patch("/1.0/profiles/default", {"config": hook})
+    try:
+        for content in (forged(files, "evil", evil), forged(files, "evil", {}, {"name": "before", **evil})):
+            with pytest.raises(ApiError, match="environment.BASH_ENV"):
+                server.ask("POST", URL, content, HEADERS)
+        server.ask("POST", URL, forged(files, "evil", {}), HEADERS)
+    finally:
+        server.lxc("delete", "evil", check=False)
+        server.put("/1.0/profiles/default", usual)
+
+
 def test_the_state_of_processes_is_left_out(server: Daemon, files: bytes) -> None:
     """CRIU restores them with the user and the namespaces that it says: root of the host, if its author likes."""
     content = forged(files, "giver", {"stateful": True}, {"name": "s1", "stateful": True})

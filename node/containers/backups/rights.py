@@ -110,6 +110,7 @@ def check_backup(view: View, index: Index, saved: Iterable[Saved]) -> None:
     bridges, found = _bridges(view), dict[str, None]()
     for part in saved:
         found |= dict.fromkeys((*granted(part.config, part.devices, bridges), *_chosen(view, part, bridges)))
+        found |= dict.fromkeys(_for_hooks(view, part))
     if index.optimized and index.backend == Zfs.name:
         found[_STREAMS] = None
     if found:
@@ -118,6 +119,16 @@ def check_backup(view: View, index: Index, saved: Iterable[Saved]) -> None:
             'whoever made it, import it again after "lxc config set backups.trusted true", or with ?trusted=true in '
             "the request"
         )
+
+
+def _for_hooks(view: View, saved: Saved) -> list[str]:
+    """Its variables, if the default profile may have hooks. LXC runs some with them among the files of the host.
+    Rejected: a list of the harmful ones, such as BASH_ENV. Each program has its own."""
+    usual = view.named(PROFILES, "default")[1].config
+    raw = usual.get("raw.lxc", "")
+    if not (is_true(usual.get("nvidia.runtime")) or "lxc.hook." in raw or "lxc.include" in raw):
+        return []
+    return [f"{key} for the hooks of profile default" for key in saved.config if key.startswith("environment.")]
 
 
 def _chosen(view: View, saved: Saved, bridges: Bridges) -> Iterator[str]:
