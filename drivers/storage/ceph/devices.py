@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 
 import trio
@@ -20,6 +21,7 @@ from lxdnode.drivers.storage.ceph.access import NO_IMAGE, SILENT, Access
 _SYSTEM = Path("/sys/bus/rbd/devices")
 _BUSY = re.compile(r"Device or resource busy")
 _TAKEN = "already held"
+_LONGEST_NOTE = 255
 _AN_HOUR, _A_YEAR = "3600", str(365 * 24 * 3600)
 """Seconds for which a client is shut out. What it has not written yet may wait for as long as its host runs."""
 
@@ -62,14 +64,14 @@ class Devices:
                 await _unmap(device)
             raise
         self.notes.mkdir(mode=0o700, parents=True, exist_ok=True)
-        link = self.notes / name
+        link = self.notes / _note_of(name)
         link.unlink(missing_ok=True)
         link.symlink_to(device)
         return device
 
     def _own(self, name: str) -> Path | None:
         """The device of an image that this member has."""
-        link = self.notes / name
+        link = self.notes / _note_of(name)
         return next((device for device in self._mapped(name) if _is_link_to(link, device)), None)
 
     async def is_open(self, name: str) -> bool:
@@ -79,7 +81,7 @@ class Devices:
 
     async def close(self, name: str) -> None:
         """Gives the device of an image back, from which nothing is mounted; nothing when there is none."""
-        link = self.notes / name
+        link = self.notes / _note_of(name)
         own = [device for device in self._mapped(name) if _is_link_to(link, device) or _is_idle(device)]
         for device in own:
             client = _client(device)
@@ -96,11 +98,15 @@ class Devices:
 
     def names(self) -> set[str]:
         """The images that have devices on this host, or had one of this member."""
-        return {*self._noted(), *filter(None, (_image_of(entry, self.access.pool) for entry in _entries()))}
+        return {*self._noted(), *self._on_host()}
+
+    def _on_host(self) -> Iterator[str]:
+        return filter(None, (_image_of(entry, self.access.pool) for entry in _entries()))
 
     def _noted(self) -> list[str]:
-        """The images of which this member has devices."""
-        return [link.name for link in self.notes.iterdir()] if self.notes.is_dir() else []
+        """The images of which this member has devices. A digest stands for one whose device has gone."""
+        images = {_note_of(name): name for name in self._on_host()}
+        return [images.get(link.name, link.name) for link in self.notes.iterdir()] if self.notes.is_dir() else []
 
     def _mapped(self, name: str) -> list[Path]:
         """The devices of an image, those of other members on this host included."""
@@ -166,6 +172,11 @@ class Devices:
 
     async def _remove_lock(self, name: str, client: str, locker: str) -> None:
         await self.access.rbd("lock", "rm", self.access.image(name), client, locker)
+
+
+def _note_of(name: str) -> str:
+    """What the link of an image is called. The name of a snapshot's image can be too long for a file."""
+    return name if len(name) <= _LONGEST_NOTE else sha256(name.encode()).hexdigest()
 
 
 async def _unmap(device: Path) -> None:
