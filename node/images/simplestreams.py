@@ -113,7 +113,7 @@ def listing(server: str, products: Iterable[Products]) -> Listing:
     listed.sort(key=lambda one: (one.product.os[:100], one.product.release[:100], -one.created_at))
     aliases: dict[str, str] = {}
     newest = {id(one.product): one for one in reversed(listed)}  # The others of a product have the same names.
-    for one in newest.values():
+    for one in (one for one in listed if one is newest[id(one.product)]):
         for name in one.names():
             short = name.removeprefix("ubuntu/") if server.startswith(_UBUNTU) else name
             aliases.setdefault(short, one.found.fingerprint)

@@ -57,6 +57,12 @@ def test_the_newest_has_the_name_and_the_others_are_found_by_fingerprint() -> No
     }  # fmt: skip
 
 
+def test_of_two_products_with_one_name_the_newer_has_it() -> None:
+    old = product(versions={"20180101": version(combined_sha256=A)})
+    new = product(versions={"20200101": version(combined_sha256=B)})
+    assert read(old, new).find("x/amd64").fingerprint == read(new, old).find("x/amd64").fingerprint == B
+
+
 def test_a_bare_name_is_of_this_machines_architecture(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("platform.machine", lambda: "x86_64")
     arm = product(arch="arm64", versions={"20200101": version(combined_sha256=A)})
