@@ -255,8 +255,10 @@ async def delete_image(call: Call) -> Response:
 async def export_image(call: Call) -> Response:
     """The image's file, or both as multipart, from this member or from one that has them."""
     view = await call.view()
-    fingerprint, _record = _find(call, view)
+    fingerprint, record = _find(call, view)
     files = call.parts.images.here(fingerprint)
+    if files is None and not (record.public or call.caller.trusted):  # No other member knows its secret.
+        files = await call.parts.images.provide(fingerprint)
     if files is None:
         if call.caller.member is None and (holder := call.parts.images.holder(fingerprint)) is not None:
             return forward(call, holder)
