@@ -81,6 +81,7 @@ def run(directory: Path, *, logfile: str | None, group: str | None, level: str) 
         os.setgroups([])  # Theirs are no rights of containers for which we open files.
     directory.mkdir(mode=0o711, parents=True, exist_ok=True)
     _keep_or_spend_reserve(directory / "reserve")
+    _close_folders(directory)
     try:
         trio.run(_Daemon(directory, group, events).main)
     except (NodeError, ExceptionGroup) as error:
@@ -307,6 +308,16 @@ def _keep_or_spend_reserve(path: Path) -> None:
             return
         with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "wb") as file:
             os.posix_fallocate(file.fileno(), 0, RESERVE)
+
+
+def _close_folders(directory: Path) -> None:
+    """Takes from other accounts what they would get to folders that are made on the way to others. Who may list one can
+    keep it locked, by listing it into memory that is never there."""
+    modes = {".": 0o771, "logs": 0o771, "networks": 0o771, "storage-pools": 0o771, "notes": 0o700, "security": 0o700}
+    for name, most in modes.items():
+        with suppress(OSError):  # The disk may be full.
+            (folder := directory / name).mkdir(mode=0o711, exist_ok=True)
+            folder.chmod(folder.stat().st_mode & most)
 
 
 def _own_temporary_files(folder: Path) -> None:

@@ -7,6 +7,7 @@ import os
 import pwd
 import select
 import signal
+import struct
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ link has the usual name. For a dnsmasq that an earlier version has started, the 
 _SESSION = "private/dnsmasq.session"
 _DIGITS = 8
 """More than any pid has, and too few for a number that the kernel cannot be asked about."""
+_ACL_VERSION, _OWNER, _USER, _GROUP, _MASK, _OTHERS = 2, 0x1, 0x2, 0x4, 0x10, 0x20
 
 
 @dataclass(frozen=True)
@@ -50,7 +52,7 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
 
     `directory`: D/networks/NETWORK. DriverError with dnsmasq's words, such as an address that is in use."""
     raw = directory / "dnsmasq.raw"
-    (directory / "dnsmasq.hosts").mkdir(mode=0o755, exist_ok=True)
+    _make_hosts_folder(directory / "dnsmasq.hosts")
     wanted_raw = config.get("raw.dnsmasq", "") + "\n"
     command = command_line(network, directory, config)
     if _running(directory) == command and raw.exists() and raw.read_text() == wanted_raw:
@@ -67,6 +69,20 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
             raise DriverError("dnsmasq is required for LXD managed bridges.") from None
         raise
     _note_session(directory)
+
+
+def _make_hosts_folder(folder: Path) -> None:
+    """For root and the account of dnsmasq alone: who may list it can keep it locked, and the daemon would stand still.
+    Rejected: that account as its owner, who could put links there; and the group of dnsmasq, in which people are."""
+    folder.mkdir(mode=0o755, exist_ok=True)
+    user = next(iter(_users().values()), 0)
+    rights = ((_OWNER, 7, 0), (_USER, 5, user), (_GROUP, 0, 0), (_MASK, 5, 0), (_OTHERS, 0, 0))
+    acl = struct.pack("<I", _ACL_VERSION) + b"".join(struct.pack("<HHI", *one) for one in rights)
+    try:
+        os.setxattr(folder, "system.posix_acl_access", acl)
+    except OSError:  # A file system without ACLs.
+        with suppress(OSError):
+            folder.chmod(0o755)
 
 
 def _hide_pid_file(directory: Path) -> None:

@@ -163,3 +163,16 @@ def test_a_command_line_of_any_length_is_not_read_to_its_end() -> None:
         assert owner.stdout is not None and owner.stdout.readline() == b"0\n"
         count = len(words(owner.pid, "cmdline", [0, 65534]))
     assert 0 < count < 1 << 20
+
+
+def _lists(user: int, folder: Path) -> bool:
+    return not subprocess.run(["test", "-r", folder], user=user, group=user, extra_groups=[], check=False).returncode
+
+
+def test_no_account_lists_a_directory_of_the_daemon(guest: Guest) -> None:
+    """One did so into memory that was never there (`deaf.py`), and the daemon stood still at its next file there."""
+    guest.power("start")
+    top = guest.server.directory
+    folders = [top, *(one for pattern in ("*", "*/*", "*/*/*") for one in top.glob(pattern) if one.is_dir())]
+    assert [one for one in folders if _lists(12345, one)] == []
+    assert _lists((top / "networks/lxdbr0/dnsmasq.pid").stat().st_uid, top / "networks/lxdbr0/dnsmasq.hosts")
