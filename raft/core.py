@@ -27,6 +27,7 @@ HEARTBEAT = 0.1
 ELECTION_MIN, ELECTION_MAX = 0.7, 1.2
 
 MESSAGE_BYTES = 256 * 1024  # of entries in one append; a single entry may be larger
+EARLY_BYTES = 16 * 1024  # a larger append goes to a member without a vote only when its first entry is committed
 APPLY_BYTES = 64 * 1024  # of entries applied in one step: some 2 ms
 FLIGHT_BYTES = 2 * 1024 * 1024  # of entries sent to one follower and not yet answered
 LAG, STUCK = 10, 100  # heartbeats after which a committed entry must be on a disk that keeps up, or on any at all
@@ -367,6 +368,8 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
             if sum(size for _, size in flight) >= FLIGHT_BYTES:
                 break
             entries, size = self._batch(self.next_of(member))
+            if size > EARLY_BYTES and entries[0][1] > self.commit and member not in self._journal.members.voters:
+                break
             self._send_append(member, entries, asks)
             flight.append((entries[-1][1], size))
             self._SyncObj__raftNextIndex[node_of(member)] = entries[-1][1] + 1

@@ -1,0 +1,60 @@
+"""Large changes on a network of 100 Mbit/s, where a message waits for those before it."""
+
+from collections import defaultdict, deque
+
+import msgspec
+
+from lxdnode.raft.core import Message
+from lxdnode.raft.snapshots import Limits
+from lxdnode.raft.transaction import Put
+from tests.harness.changes import transaction
+from tests.harness.simulation import World
+
+RATE, PACKET = 12e6, 8192
+
+
+class Narrow(World):
+    """The links of a member take turns at its cable, a packet each. A message goes with its last packet."""
+
+    def __init__(self, members: int) -> None:
+        super().__init__(1, Limits())
+        self._cables: dict[int, dict[int, deque[tuple[int, Message | None]]]] = defaultdict(dict)
+        self.slow_disk = 0.0
+        self.found(members, voters=3)
+        self.run(3)
+
+    def transmit(self, sender: int, to: int, message: Message) -> None:
+        if not self._cables[sender]:
+            self.after(0, lambda: self._send_packet(sender))
+        full, rest = divmod(len(msgspec.msgpack.encode(message)), PACKET)
+        self._cables[sender].setdefault(to, deque()).extend([*[(PACKET, None)] * full, (rest, message)])
+
+    def _send_packet(self, sender: int) -> None:
+        cable = self._cables[sender]
+        packets = cable.pop(to := next(iter(cable)))
+        size, message = packets.popleft()
+        if message is not None:
+            super().transmit(sender, to, message)
+        if packets:
+            cable[to] = packets
+        if cable:
+            self.after(size / RATE, lambda: self._send_packet(sender))
+
+    def commits(self, count: int, size: int, seconds: float) -> bool:
+        """Whether so many changes, asked of a follower at once, are done in time."""
+        leader = self.leader()
+        assert leader is not None
+        follower = leader.number % 3 + 1
+        puts = [Put("texts", "", str(number), bytes(size)) for number in range(count)]
+        changes = [transaction(leader.running.state, follower, writes=(put,)) for put in puts]
+        calls = [self.propose(follower, change, seconds) for change in changes]
+        return self.run(seconds, lambda: all(call.outcome for call in calls))
+
+
+def test_members_without_a_vote_do_not_keep_a_large_change_from_the_voters() -> None:
+    """Those heard nothing for two seconds and elected another leader, who fared the same."""
+    world = Narrow(50)
+    leaders = dict(world.leaders)
+    assert world.commits(1, 500_000, seconds=5)
+    assert world.run(5, lambda: all(one.running.state.get("texts", "", "0") for one in world.members.values()))
+    assert world.leaders == leaders
