@@ -73,6 +73,7 @@ class Waiter:
     proposed: bool = False  # whether it may be in a log
     sent_at: float = float("-inf")
     sent_to: tuple[int | None, int] = (None, -1)
+    pause: float = RETRY  # grows: on a link that is only slow, the copies would hold up all else
 
     def end(self, result: Result) -> None:
         for listener in self.listeners:
@@ -160,8 +161,9 @@ class Proposals:
         leader = (self.core.leader, self.core.term)
         if leader[0] is None or (leader[0] != self.own and leader[0] not in self.linked):
             return  # what is not sent is surely in no log
-        due = [w for w in self.waiting.values() if w.sent_to != leader or now - w.sent_at > RETRY]
+        due = [w for w in self.waiting.values() if w.sent_to != leader or now - w.sent_at > w.pause]
         for waiter in due:
+            waiter.pause = 2 * waiter.pause if waiter.sent_to == leader else RETRY
             waiter.sent_to, waiter.sent_at = leader, now
         if leader[0] == self.own:
             for waiter in due:

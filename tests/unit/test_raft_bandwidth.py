@@ -58,3 +58,8 @@ def test_members_without_a_vote_do_not_keep_a_large_change_from_the_voters() -> 
     assert world.commits(1, 500_000, seconds=5)
     assert world.run(5, lambda: all(one.running.state.get("texts", "", "0") for one in world.members.values()))
     assert world.leaders == leaders
+
+
+def test_changes_that_are_sent_again_do_not_fill_the_link_to_the_leader() -> None:
+    """The follower's acknowledgements waited behind them, so that it got no more entries, and sent them again."""
+    assert Narrow(3).commits(20, 400_000, seconds=5)
