@@ -227,6 +227,25 @@ async def test_a_snapshot_goes_with_its_directory(pool: Driver) -> None:
     assert not path.parent.exists()
 
 
+async def test_a_snapshot_with_a_long_name_is_whole_or_refused(pool: Driver) -> None:
+    """A backup chooses such names, and they grow where a backend wants them escaped."""
+    await pool.create_volume(C1)
+    for name in ("\u044f" * 45, "a" + "-" * 30, "a" * 106):
+        snapshot = Volume(Kind.SNAPSHOT, f"c1/{name}")
+        try:
+            await pool.copy_volume(C1, snapshot)
+        except DriverError:
+            assert pool.name in ("lvm", "zfs")
+        else:
+            async with pool.mounted(snapshot) as path:
+                assert path.is_dir()
+        await pool.delete_volume(snapshot)
+    await pool.unmount()
+    await pool.mount()
+    await pool.make_ready(C1)
+    assert await pool.found() == [C1]
+
+
 async def test_a_snapshot_is_restored_as_often_as_it_takes(pool: Driver) -> None:
     path = await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
     await pool.copy_volume(C1, SNAPSHOT)
