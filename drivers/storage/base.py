@@ -15,8 +15,8 @@ from typing import ClassVar, Protocol, Self
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import stream
-from lxdnode.drivers.storage.gauges import Gauge
+from lxdnode.drivers.storage import disks, stream
+from lxdnode.drivers.storage.gauges import Gauge, of_file_system
 from lxdnode.drivers.undo import Undo
 
 POOLS = "storage-pools"
@@ -230,6 +230,18 @@ class Driver(ABC):
         """How near the pool is to taking nothing more."""
         found = await self.resources()
         return [Gauge(found.used / (found.total or 1))]
+
+    async def gauges_below(self) -> list[Gauge]:
+        """How full the file system is that holds the pool's own file, which takes its room only as it fills."""
+        file = self._state / disks.FILES / f"{self.pool}.img"
+        if self.config.get("source") != str(file):
+            return []
+        space, _inodes = await of_file_system(file)
+        return [Gauge(space.share, "room on the host", f"make room in the file system of {file}")]
+
+    async def breakdown(self) -> str:
+        """What to tell of a pool that the kernel has given up; "" for one that works."""
+        return ""
 
     async def keep_limits(self) -> None:  # noqa: B027  # Most never lose them.
         """Has the sizes of volumes hold again, where the kernel gives them up without a word. Called now and then."""

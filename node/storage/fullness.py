@@ -45,8 +45,11 @@ class Fullness:
     async def _look_at(self, pool: Driver) -> dict[str, str]:
         known, found = self._warnings.get(pool.pool, {}), {}
         try:
-            gauges = await pool.gauges()
-            await pool.keep_limits()
+            gauges = await pool.gauges() + await pool.gauges_below()
+            if words := await pool.breakdown():
+                found["breakdown"] = words
+            else:
+                await pool.keep_limits()
         except (DriverError, OSError) as error:  # It has just gone, or Ceph is away: whoever uses it is told.
             logger.info("a storage pool does not say how full it is", pool=pool.pool, error=str(error))
             return known

@@ -20,6 +20,7 @@ from lxdnode.node.storage.fullness import Fullness
 from tests.drivers.test_storage_conformance import C1, C2, CUSTOM, SNAPSHOT
 from tests.harness.block import loop_device
 from tests.harness.kernels import require_thin_pools
+from tests.harness.namespaces import run
 
 MIB = 1 << 20
 FULL = '^Storage pool "small" has used 100% of its '
@@ -98,6 +99,33 @@ async def test_a_full_btrfs_loses_nothing(tmp_path: Path) -> None:
             await copy_too_much(pool, tmp_path)
         await pool.delete_volume(CUSTOM)
         await assert_goes_on(pool)
+
+
+async def test_a_disk_that_fills_below_the_file_of_a_pool_is_told_of(tmp_path: Path) -> None:
+    (state := tmp_path / "state").mkdir()
+    run("mount", "-t", "tmpfs", "-o", "size=32M", "tmpfs", str(state))
+    try:
+        async with small(state, "btrfs") as pool:
+            fullness = Fullness(lambda: [pool])
+
+            async def told() -> str:
+                await fullness.look()
+                return " ".join(fullness.warnings())
+
+            with pytest.raises(OSError, match="No space left"):
+                write(state / "filler", bytes(32 * MIB))
+            assert f"100% of its room on the host: make room in the file system of {state}/disks" in await told()
+            for number in range(3000):
+                (pool.path(CUSTOM) / str(number)).write_bytes(bytes(1000))
+            run("btrfs", "filesystem", "sync", str(pool.mount_point), check=False)
+            (state / "filler").unlink()
+            assert "has become read-only" in await told()
+            run("umount", str(pool.mount_point))
+            await pool.mount()
+            assert not await told()
+            await assert_goes_on(pool)
+    finally:
+        run("umount", "--lazy", str(state))
 
 
 async def assert_refuses(pool: Driver, words: str) -> None:

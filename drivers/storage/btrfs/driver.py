@@ -203,6 +203,16 @@ class Btrfs(Dir, Sender):
     async def set_quota(self, volume: Volume, size: int) -> None:
         await quotas.limit(self.path(volume), size)
 
+    async def breakdown(self) -> str:
+        if self._is_in_directory or "ro" in self.config.get("btrfs.mount_options", "").split(","):
+            return ""
+        if not (await trio.to_thread.run_sync(os.statvfs, self.mount_point)).f_flag & os.ST_RDONLY:
+            return ""
+        return (
+            f'Storage pool "{self.pool}" has become read-only, as when its disk is full or fails: see to that. Then '
+            f'run "lxd-node shutdown" and "umount {self.mount_point}" and start the daemon, or boot the host'
+        )
+
     async def keep_limits(self) -> None:
         await trio.to_thread.run_sync(quotas.resume, self.mount_point)
 
