@@ -10,6 +10,7 @@ from lxdnode.node.members.members import program
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.node import Node
 from lxdnode.node.storage.storage import Storage
+from lxdnode.node.store.documents import View
 from lxdnode.node.store.levels import outdated
 from lxdnode.node.wire import keypair
 from lxdnode.raft.lateness import BOUNDS
@@ -41,11 +42,19 @@ async def describe(node: Node, storage: Storage, images: Images) -> dict[str, An
         },
         "missing": [rules.name_of(view, number) for number in status.missing],
         "members": list(_members(node, status.applied)),
-        "full_pools": storage.fullness.warnings(),
-        "unknown": await storage.unknown_paths(view),
+        **await _pools(storage, view),
         "unknown_images": images.unknown(view),
         "lateness": {"bounds": BOUNDS, "counts": node.log.lateness.counts},
     }
+
+
+async def _pools(storage: Storage, view: View) -> dict[str, list[str]]:
+    warnings, unknown = storage.fullness.warnings(), []
+    try:
+        unknown = await storage.unknown_paths(view)
+    except OSError as error:  # The rest is needed most when a disk fails.
+        warnings.append(f"A storage pool cannot be read, so unknown data are not listed: {error}")
+    return {"full_pools": warnings, "unknown": unknown}
 
 
 def _members(node: Node, applied: int) -> Iterator[dict[str, Any]]:

@@ -220,3 +220,12 @@ def test_a_pool_whose_file_has_grown_before_a_crash_takes_the_room(pool: Daemon)
     os.truncate(pool.directory / "disks/fast.img", 2 << 30)
     pool.lxc("storage", "set", "fast", "size=2GiB")
     assert pool.get(f"{POOL}/resources")["space"]["total"] == 2 << 30
+
+
+def test_the_status_tells_of_a_pool_that_cannot_be_read(pool: Daemon) -> None:
+    folder = pool.mounted / "storage-pools/fast/containers"
+    folder.symlink_to("x" * 300)  # Stands for the input/output error of a btrfs that the kernel has given up.
+    try:
+        assert "A storage pool cannot be read" in pool.command("cluster", "status").stdout.decode()
+    finally:
+        folder.unlink()
