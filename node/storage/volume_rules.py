@@ -230,7 +230,7 @@ def note_map(draft: Draft, id: str, disk: str) -> None:
 
 
 def rename(draft: Draft, pool: tuple[str, Pool], id: str, name: str) -> None:
-    """Gives a volume another name, in the devices that name it as `custom/VOLUME` too."""
+    """Gives a volume another name, in the devices that name it too."""
     pool_id, record = pool
     volume = get(draft, pool_id, id)
     check_new("custom", name)
@@ -272,12 +272,15 @@ def _rewrite_users(draft: Draft, pool: str, volume: Volume, new_pool: str, new: 
 
 
 def check_renamable(view: View, pool: str, volume: Volume) -> None:
-    """Refuses while a container that uses the volume runs, or names it in a way that is not rewritten."""
+    """Refuses while a container that uses the volume runs, or a profile means those of other members with it."""
     if _running(view, pool, volume):
         raise NodeError("Volume is still in use by running containers")
-    for _id, container in _containers_near(view, pool, volume):
-        if any(_uses(disk, pool, volume.name) and "/" not in disk["source"] for disk in container.devices.values()):
-            raise NodeError(f'storage volume "{volume.name}" on storage pool "{pool}" is attached to containers')
+    profiles = _using_profiles(view, pool, volume)
+    if profiles and len(holders(view, view.named(POOLS, pool)[0], volume.name)) > 1:
+        raise Invalid(
+            f'Other members have a volume "{volume.name}" too, which their containers would lose. '
+            f"Detach it from these profiles first: {', '.join(profiles)}"
+        )
 
 
 def _running(view: View, pool: str, volume: Volume) -> list[str]:
@@ -327,12 +330,14 @@ def users(view: View, pool: str, volume: Volume) -> list[str]:
     if "/" in volume.name:
         return []
     containers = sorted(container.name for _id, container in _using_containers(view, pool, volume))
-    profiles = sorted(
-        profile.name
-        for _id, profile in view.all(PROFILES)
-        if any(_uses(disk, pool, volume.name) for disk in profile.devices.values())
-    )
+    profiles = _using_profiles(view, pool, volume)
     return [f"/1.0/containers/{name}" for name in containers] + [f"/1.0/profiles/{name}" for name in profiles]
+
+
+def _using_profiles(view: View, pool: str, volume: Volume) -> list[str]:
+    """The names of the profiles whose devices name a volume, sorted."""
+    found = (profile for _id, profile in view.all(PROFILES))
+    return sorted(one.name for one in found if any(_uses(disk, pool, volume.name) for disk in one.devices.values()))
 
 
 def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
@@ -356,10 +361,10 @@ def _uses(disk: Mapping[str, str], pool: str, volume: str) -> bool:
 def _renamed(
     devices: Mapping[str, Mapping[str, str]], pool: str, old: str, new_pool: str, new: str
 ) -> dict[str, dict[str, str]]:
-    """The devices with `custom/OLD` of a pool replaced; LXD writes an empty pool at a rename, which breaks them."""
+    """The devices with a volume replaced, named as before: with `custom/` or without."""
     return {
-        name: {**disk, "pool": new_pool, "source": f"custom/{new}"}
-        if _uses(disk, pool, old) and disk["source"] == f"custom/{old}"
+        name: {**disk, "pool": new_pool, "source": disk["source"].removesuffix(old) + new}
+        if _uses(disk, pool, old)
         else dict(disk)
         for name, disk in devices.items()
     }

@@ -116,6 +116,24 @@ def test_volumes_belong_to_members(cluster: Cluster) -> None:
         cluster[member].delete(f"{volumes}/custom/{quote(name)}")
 
 
+@pytest.mark.parametrize("prefix", ["", "custom/"])
+def test_devices_follow_a_volume_that_is_renamed(cluster: Cluster, prefix: str) -> None:
+    first, volumes = cluster[1], f"{POOLS}/default/volumes/custom"
+    users = ("/1.0/containers/user", "/1.0/profiles/user")
+    devices = {"data": {"type": "disk", "path": "/srv", "source": f"{prefix}old", "pool": "default"}}
+    first.post(volumes, {"name": "old"})
+    first.post("/1.0/containers?target=m1", {"name": "user", "source": {"type": "none"}, "devices": devices})
+    first.post("/1.0/profiles", {"name": "user", "devices": devices})
+    cluster[2].lxc("storage", "volume", "rename", "default", "old", "new")
+    assert [first.get(url)["devices"]["data"]["source"] for url in users] == [f"{prefix}new"] * 2
+
+    first.post(f"{volumes}?target=m2", {"name": "new"})
+    with pytest.raises(ApiError, match=r"Other members .* profiles first: user"):
+        first.post(f"{volumes}/new?target=m2", {"name": "newer"})
+    for url in (*users, f"{volumes}/new?target=m1", f"{volumes}/new?target=m2"):
+        first.delete(url)
+
+
 @pytest.mark.extension("storage")
 def test_a_volume_is_mounted_in_containers(cluster: Cluster, image: bytes) -> None:
     fingerprint = cluster[1].ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
