@@ -55,6 +55,9 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
     _make_hosts_folder(directory / "dnsmasq.hosts")
     wanted_raw = config.get("raw.dnsmasq", "") + "\n"
     command = command_line(network, directory, config)
+    close_file(raw)
+    if any(word.startswith("--dhcp-leasefile=") for word in command):
+        close_file(directory / "dnsmasq.leases")
     if _running(directory) == command and raw.exists() and raw.read_text() == wanted_raw:
         if not (directory / _SESSION).exists():  # An earlier version has started it.
             _note_session(directory)
@@ -69,6 +72,14 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
             raise DriverError("dnsmasq is required for LXD managed bridges.") from None
         raise
     _note_session(directory)
+
+
+def close_file(file: Path) -> None:
+    """Has a file of a network be there, for root alone; dnsmasq opens its own while it is root. Who may read one can
+    keep it locked, by reading it into memory that is never there."""
+    with suppress(OSError):  # The disk may be full.
+        file.touch(mode=0o600)
+        file.chmod(0o600)
 
 
 def _make_hosts_folder(folder: Path) -> None:

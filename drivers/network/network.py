@@ -93,6 +93,8 @@ class Network:
         before = note.read_text().split() if note.exists() else []
         if dropped := set(before) - set(wanted):
             bridge.release_ports(self.name, dropped)
+        if before or wanted:
+            dnsmasq.close_file(note)
         if before != wanted:
             note.write_text(" ".join(wanted))
 

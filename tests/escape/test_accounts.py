@@ -176,3 +176,14 @@ def test_no_account_lists_a_directory_of_the_daemon(guest: Guest) -> None:
     folders = [top, *(one for pattern in ("*", "*/*", "*/*/*") for one in top.glob(pattern) if one.is_dir())]
     assert [one for one in folders if _lists(12345, one)] == []
     assert _lists((top / "networks/lxdbr0/dnsmasq.pid").stat().st_uid, top / "networks/lxdbr0/dnsmasq.hosts")
+
+
+def test_no_account_reads_a_file_of_a_network(server: Daemon) -> None:
+    """One did so with O_DIRECT into memory that was never there, and the daemon stood still when a container went."""
+    server.lxc("network", "set", "lxdbr0", "bridge.external_interfaces", "absent0")
+    try:
+        files = list((server.directory / "networks/lxdbr0").iterdir())
+        assert {"dnsmasq.leases", "dnsmasq.raw", "ports"} <= {one.name for one in files}
+        assert [one.name for one in files if _lists(12345, one)] == []
+    finally:
+        server.lxc("network", "unset", "lxdbr0", "bridge.external_interfaces")
