@@ -191,7 +191,7 @@ class Driver:
     def _handle_forwarded(self, member: int, message: Message) -> None:
         """While nothing is committed they would pile up here; who waits for them sends them again."""
         if not self.disk_full and self._has_room:
-            self.proposals.on_forwarded(member, message["transactions"])
+            self.proposals.on_forwarded(member, message["transactions"], self.state)
 
     def _handle_snapshot(self, member: int, message: Message) -> None:
         """Only the leader of a term sends one in it."""

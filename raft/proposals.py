@@ -180,12 +180,18 @@ class Proposals:
                 waiter.proposed = True
             self.send(leader, {"type": "propose", "transactions": [waiter.data for waiter in batch]})
 
-    def on_forwarded(self, member: int, transactions: list[bytes]) -> None:
+    def on_forwarded(self, member: int, transactions: list[bytes], state: State) -> None:
         """What cannot be decoded must not get into the log, where every member would stumble over it."""
         if self.core.is_leader and self.core.term == self._term:
             for data in transactions:
                 with suppress(msgspec.DecodeError):
-                    self._enqueue(decode(data), data, member)
+                    transaction = decode(data)
+                    if not self._is_on_its_way(state.answer(transaction.id), member):
+                        self._enqueue(transaction, data, member)
+
+    def _is_on_its_way(self, outcome: Outcome | None, member: int) -> bool:
+        """Whether a member has yet to get the entry with an outcome. Another entry would only come behind that one."""
+        return outcome is not None and outcome.index > self.core.match(member)
 
     def _enqueue(self, transaction: Transaction, data: bytes, origin: int) -> None:
         if transaction.id not in self._queue and transaction.id not in self._logged:

@@ -40,11 +40,11 @@ class Narrow(World):
         if cable:
             self.after(size / RATE, lambda: self._send_packet(sender))
 
-    def commits(self, count: int, size: int, seconds: float) -> bool:
+    def commits(self, count: int, size: int, seconds: float, asked: int = 0) -> bool:
         """Whether so many changes, asked of a follower at once, are done in time."""
         leader = self.leader()
         assert leader is not None
-        follower = leader.number % 3 + 1
+        follower = asked or leader.number % 3 + 1
         puts = [Put("texts", "", str(number), bytes(size)) for number in range(count)]
         changes = [transaction(leader.running.state, follower, writes=(put,)) for put in puts]
         calls = [self.propose(follower, change, seconds) for change in changes]
@@ -63,3 +63,13 @@ def test_members_without_a_vote_do_not_keep_a_large_change_from_the_voters() -> 
 def test_changes_that_are_sent_again_do_not_fill_the_link_to_the_leader() -> None:
     """The follower's acknowledgements waited behind them, so that it got no more entries, and sent them again."""
     assert Narrow(3).commits(20, 400_000, seconds=5)
+
+
+def test_a_large_change_of_a_member_without_a_vote_is_logged_once() -> None:
+    """It sent the change again while the entry was on its way to it. That made a large entry right behind another."""
+    world = Narrow(50)
+    leaders = dict(world.leaders)
+    assert world.commits(1, 500_000, seconds=5, asked=50)
+    world.run(1)
+    assert world.leaders == leaders
+    assert sum(len(command) > 500_000 for command in world.committed.values()) == 1
