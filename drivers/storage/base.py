@@ -15,12 +15,19 @@ from typing import ClassVar, Protocol, Self
 import trio
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import disks, stream
+from lxdnode.drivers.storage import stream
 from lxdnode.drivers.storage.gauges import Gauge, of_file_system
 from lxdnode.drivers.undo import Undo
 
 POOLS = "storage-pools"
 """The directory below the state directory in which pools are mounted, by name."""
+FILES = "disks"
+"""The directory below the state directory in which the files of pools are."""
+
+
+def own_file(state: Path, pool: str) -> Path:
+    """Where the file of a pool is, if it lies in one."""
+    return state / FILES / f"{pool}.img"
 
 
 class Kind(StrEnum):
@@ -233,7 +240,7 @@ class Driver(ABC):
 
     async def gauges_below(self) -> list[Gauge]:
         """How full the file system is that holds the pool's own file, which takes its room only as it fills."""
-        file = self._state / disks.FILES / f"{self.pool}.img"
+        file = own_file(self._state, self.pool)
         if self.config.get("source") != str(file):
             return []
         space, _inodes = await of_file_system(file)

@@ -15,8 +15,6 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import tree
 
 logger = structlog.get_logger(__name__)
-FILES = "disks"
-"""The directory below the state directory in which the files of pools are."""
 GIB = 1 << 30
 _SHARE, _LEAST, _MOST = 5, 15, 100
 END = 1 << 20

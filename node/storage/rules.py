@@ -6,7 +6,8 @@ import msgspec
 
 from lxdnode.drivers.config import InvalidKey, filled, is_false, parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import disks, keys, registry
+from lxdnode.drivers.storage import keys, registry
+from lxdnode.drivers.storage.base import FILES
 from lxdnode.node.definitions import rules as definition_rules
 from lxdnode.node.errors import AlreadyExists, Invalid, NodeError
 from lxdnode.node.members.rules import is_clustered
@@ -94,7 +95,7 @@ def _check_change(pool: Pool, old: Mapping[str, str], changed: Mapping[str, str]
         words = 'does not use thin pools. The "lvm.thinpool_name" property cannot be set'
         raise NodeError(f'The LVM storage pool "{pool.name}" {words}')
     if "size" in changed:
-        if not old.get("source", "").endswith(f"/{disks.FILES}/{pool.name}.img"):
+        if not old.get("source", "").endswith(f"/{FILES}/{pool.name}.img"):
             raise Invalid(f'Storage pool "{pool.name}" lies in no file of its own: enlarge what it lies on')
         if parse_size(changed["size"]) < parse_size(old.get("size", "")):
             raise Invalid(f'Storage pool "{pool.name}" cannot shrink: give a size above {old["size"]}')

@@ -16,7 +16,7 @@ from lxdnode.drivers.command import run
 from lxdnode.drivers.config import filled, parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import disks, tree
-from lxdnode.drivers.storage.base import Capabilities, Driver, Sender, Still, Volume, close_pool
+from lxdnode.drivers.storage.base import Capabilities, Driver, Sender, Still, Volume, close_pool, own_file
 from lxdnode.drivers.storage.btrfs import disk, nesting, places, quotas, subvolumes
 from lxdnode.drivers.storage.dir.driver import Dir
 from lxdnode.drivers.undo import Undo
@@ -36,7 +36,7 @@ class Btrfs(Dir, Sender):
 
     @cached_property
     def _file(self) -> Path:
-        return self._state / disks.FILES / f"{self.pool}.img"
+        return own_file(self._state, self.pool)
 
     @property
     def _uuid(self) -> str:

@@ -15,8 +15,7 @@ import trio
 
 from lxdnode.drivers.config import filled, is_false, is_true, parse_size
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import disks
-from lxdnode.drivers.storage.base import Capabilities, Driver, Kind, Resources, Sender, Still, Volume
+from lxdnode.drivers.storage.base import FILES, Capabilities, Driver, Kind, Resources, Sender, Still, Volume
 from lxdnode.drivers.storage.ceph import devices, streams
 from lxdnode.drivers.storage.ceph.access import Access
 from lxdnode.drivers.storage.ceph.devices import Devices
@@ -51,7 +50,7 @@ class Ceph(Formatted, Sender):
 
     @property
     def _devices(self) -> Devices:
-        return Devices(self._access, self._state / disks.FILES / f"{self.pool}.devices")
+        return Devices(self._access, self._state / FILES / f"{self.pool}.devices")
 
     # The pool.
 

@@ -10,6 +10,7 @@ from lxdnode.drivers.command import run
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import disks
+from lxdnode.drivers.storage.base import own_file
 from lxdnode.drivers.storage.lvm.group import Group, find, lvm
 from lxdnode.drivers.storage.lvm.names import volume_of
 from lxdnode.drivers.undo import Undo
@@ -28,7 +29,7 @@ class Place:
         self._pool = pool
         self._config = config
         self._source = config.get("source", "")
-        self._file = state / disks.FILES / f"{pool}.img"
+        self._file = own_file(state, pool)
         self._tag = _OWNER + re.sub(r"[^\w+.\-/=!:&#]", "_", f"{state}/{pool}", flags=re.ASCII)
 
     @property

@@ -9,7 +9,7 @@ from lxdnode.drivers.command import patiently, run
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import disks
-from lxdnode.drivers.storage.base import DIRECTORIES
+from lxdnode.drivers.storage.base import DIRECTORIES, own_file
 from lxdnode.drivers.storage.zfs.datasets import BUSY, NONE, Datasets, destroy, exists, get, zfs
 from lxdnode.drivers.undo import Undo
 
@@ -27,7 +27,7 @@ class Place:
         self._pool = pool
         self._config = config
         self._source = config.get("source", "")
-        self._file = state / disks.FILES / f"{pool}.img"
+        self._file = own_file(state, pool)
         self._owner = f"{state}/{pool}"
 
     @property
