@@ -6,6 +6,7 @@ import grp
 import os
 import shutil
 import signal
+import stat
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
@@ -313,11 +314,13 @@ def _keep_or_spend_reserve(path: Path) -> None:
 def _close_folders(directory: Path) -> None:
     """Takes from other accounts what they would get to folders that are made on the way to others. Who may list one can
     keep it locked, by listing it into memory that is never there."""
-    modes = {".": 0o771, "logs": 0o771, "networks": 0o771, "storage-pools": 0o771, "notes": 0o700, "security": 0o700}
-    for name, most in modes.items():
+    taken = {".": 0o006, "logs": 0o006, "networks": 0o006, "storage-pools": 0o006, "notes": 0o077, "security": 0o077}
+    for name, rights in taken.items():
         with suppress(OSError):  # The disk may be full.
             (folder := directory / name).mkdir(mode=0o711, exist_ok=True)
-            folder.chmod(folder.stat().st_mode & most)
+            mode = folder.lstat().st_mode
+            if not stat.S_ISLNK(mode) and not mode & stat.S_ISVTX:  # Else others may need it, as /var/log or /tmp.
+                folder.chmod(mode & ~rights)
 
 
 def _own_temporary_files(folder: Path) -> None:

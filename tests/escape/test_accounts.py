@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.runtime.process import parent, words
+from lxdnode.node.daemon import _close_folders
 from tests.cluster.conftest import host_of
 from tests.escape.conftest import Guest
 from tests.escape.test_images import peak
@@ -187,3 +188,12 @@ def test_no_account_reads_a_file_of_a_network(server: Daemon) -> None:
         assert [one.name for one in files if _lists(12345, one)] == []
     finally:
         server.lxc("network", "unset", "lxdbr0", "bridge.external_interfaces")
+
+
+def test_a_directory_that_the_daemon_shares_with_others_stays_open(tmp_path: Path) -> None:
+    (shared := tmp_path / "log").mkdir()
+    shared.chmod(0o755)
+    (tmp_path / "logs").symlink_to(shared)
+    tmp_path.chmod(0o1777)
+    _close_folders(tmp_path)
+    assert [one.stat().st_mode & 0o7777 for one in (tmp_path, shared)] == [0o1777, 0o755]
