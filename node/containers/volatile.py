@@ -16,6 +16,7 @@ PREFIX = "volatile."
 MACS = "mac"
 """The group of claims in which every generated hardware address stands."""
 _KEPT = ("volatile.last_state.", "volatile.idmap.")
+_OF_DEVICES = ("hwaddr", "name", "host_name")
 _NO_RANGE = "LXD doesn't have a uid/gid allocation. In this mode, only privileged containers are supported."
 _FULL = "Not enough uid/gid available for the container."
 
@@ -40,9 +41,8 @@ def replace(old: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
 
 
 def of_device(volatile: Mapping[str, str], device: str) -> dict[str, str]:
-    """The keys of one device without their prefix: `hwaddr`, `name`, `host_name`."""
-    prefix = f"{PREFIX}{device}."
-    return {key.removeprefix(prefix): value for key, value in volatile.items() if key.startswith(prefix)}
+    """The keys of one device without their prefix: `hwaddr`, `name`, `host_name`. A backup can bring any others."""
+    return {kind: volatile[key] for kind in _OF_DEVICES if (key := f"{PREFIX}{device}.{kind}") in volatile}
 
 
 def fill(
@@ -113,7 +113,7 @@ def _is_stale(key: str, value: str, devices: Mapping[str, Mapping[str, str]]) ->
     """Whether a key belongs to a nic that is gone, or that has a value of its own now, or is a hardware address
     that is none: it may have come with a backup, and dnsmasq reads it."""
     device, _, kind = key.removeprefix(PREFIX).rpartition(".")
-    if kind not in ("hwaddr", "name", "host_name") or not device:
+    if kind not in _OF_DEVICES or not device:
         return False
     entry = devices.get(device, {})
     if kind == "hwaddr" and entry.get("type") == "nic" and not _is_address(value):

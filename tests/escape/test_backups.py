@@ -18,6 +18,7 @@ from lxdnode.drivers.host.idmap import Entry
 from lxdnode.drivers.storage import archive
 from tests.escape.conftest import Outside
 from tests.escape.test_images import member, tarball
+from tests.harness import maas
 from tests.harness.daemons import ApiError, Daemon
 from tests.harness.namespaces import run
 
@@ -122,6 +123,25 @@ def test_a_backup_gives_the_hooks_of_the_default_profile_no_environment(
     finally:
         server.lxc("delete", "evil", check=False)
         server.put("/1.0/profiles/default", usual)
+
+
+def test_a_backup_chooses_no_subnet_of_maas_by_volatile_keys(server: Daemon, files: bytes) -> None:
+    assert server.host is not None
+    usual = server.get("/1.0/profiles/default")
+    nic = usual["devices"]["eth0"] | {"maas.subnet.ipv4": "containers"}
+    config = {"volatile.eth1.maas.subnet.ipv4": "backup", "volatile.eth1.ipv4.address": "10.95.0.73"}
+    evil = {"config": config, "devices": {"eth1": {"type": "nic", "nictype": "p2p"}}}
+    with maas.serve(server.host, ["host"]) as known:
+        settings = {"maas.api.url": known.url, "maas.api.key": known.key, "maas.machine": "host"}
+        server.patch("/1.0/profiles/default", {"devices": {"eth0": nic}})
+        try:
+            server.patch("/1.0", {"config": settings})
+            server.ask("POST", URL, forged(files, "evil", evil), HEADERS)
+            assert [links for _, links in known.devices["evil"][1].values()] == [{"containers": "10.95.0.129"}]
+        finally:
+            server.lxc("delete", "evil", check=False)
+            server.patch("/1.0", {"config": dict.fromkeys(settings, "")})
+            server.put("/1.0/profiles/default", usual)
 
 
 def test_the_state_of_processes_is_left_out(server: Daemon, files: bytes) -> None:
