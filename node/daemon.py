@@ -317,7 +317,7 @@ def _close_folders(directory: Path) -> None:
     taken = {".": 0o006, "logs": 0o006, "networks": 0o006, "storage-pools": 0o006, "notes": 0o077, "security": 0o077}
     for name, rights in taken.items():
         with suppress(OSError):  # The disk may be full.
-            (folder := directory / name).mkdir(mode=0o711, exist_ok=True)
+            (folder := directory.resolve() / name).mkdir(mode=0o711, exist_ok=True)
             mode = folder.lstat().st_mode
             if not stat.S_ISLNK(mode) and not mode & stat.S_ISVTX:  # Else others may need it, as /var/log or /tmp.
                 folder.chmod(mode & ~rights)

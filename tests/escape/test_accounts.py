@@ -197,3 +197,11 @@ def test_a_directory_that_the_daemon_shares_with_others_stays_open(tmp_path: Pat
     tmp_path.chmod(0o1777)
     _close_folders(tmp_path)
     assert [one.stat().st_mode & 0o7777 for one in (tmp_path, shared)] == [0o1777, 0o755]
+
+
+def test_a_state_directory_behind_a_link_is_closed_too(tmp_path: Path) -> None:
+    (moved := tmp_path / "moved").mkdir()
+    moved.chmod(0o755)
+    (tmp_path / "state").symlink_to(moved)
+    _close_folders(tmp_path / "state")
+    assert moved.stat().st_mode & 0o7777 == 0o751
