@@ -65,6 +65,8 @@ def expire(logs: Path, known: Collection[str], now: float) -> None:
 
 
 def _expire(folder: Path, known: bool, now: float) -> None:
+    if folder.parent.is_symlink() and not (folder / _KEPT).exists():
+        return  # Of another program, if the link leads to /var/log.
     if not known and _last_change(folder) < now - _UNKNOWN:
         shutil.rmtree(folder, ignore_errors=True)
         return
