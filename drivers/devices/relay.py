@@ -19,6 +19,8 @@ from lxdnode.drivers.runtime.files import Root
 _CHUNK, _DATAGRAM = 65536, 65535
 _UDP_IDLE = 30 * 60.0
 """Seconds after which a client of udp is forgotten."""
+_LAST_ANSWERS = 5.0
+"""Seconds for which a server of udp can still answer a connection whose client has said all."""
 _MOST_CLIENTS = 4096
 """Of udp, which never say that they have gone: one more, and who was silent for longest is forgotten."""
 _PAUSE = 0.1
@@ -117,10 +119,12 @@ class Relay:
                     await _send(server, _introduction(client, source))
                 copy = _copy_with_descriptors if source.protocol == target.protocol == "unix" else _copy
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(copy, client, server)
-                    await copy(server, client)
-                    if target.protocol == "udp":
-                        nursery.cancel_scope.cancel()
+                    if target.protocol == "udp":  # It has no halves, and never says that it has ended.
+                        nursery.start_soon(_copy_and_end, client, server, nursery.cancel_scope, _LAST_ANSWERS)
+                        await _copy_and_end(server, client, nursery.cancel_scope, 0)
+                    else:
+                        nursery.start_soon(copy, client, server)
+                        await copy(server, client)
         finally:
             self._places.release()
 
@@ -171,6 +175,12 @@ async def _copy(source: Any, target: Any) -> None:
             await _send(target, data)
     with suppress(OSError):
         target.shutdown(socket.SHUT_WR)
+
+
+async def _copy_and_end(source: Any, target: Any, scope: trio.CancelScope, seconds: float) -> None:
+    await _copy(source, target)
+    await trio.sleep(seconds)
+    scope.cancel()
 
 
 async def _send(target: Any, data: bytes) -> None:

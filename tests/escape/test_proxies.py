@@ -15,7 +15,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.runtime.process import Process
 from tests.cluster.conftest import host_of
 from tests.escape.conftest import Guest, Outside
-from tests.harness.daemons import ApiError
+from tests.harness.daemons import ApiError, within
 from tests.harness.echo import serve, talk
 
 EVIL = "import os; open('/loaded', 'w').write(str(os.getuid()))\n"
@@ -125,3 +125,13 @@ def test_one_that_listens_inside_takes_no_place_of_a_socket_of_the_host(box: Gue
             px={"type": "proxy", "listen": "unix:/run/app/there", "connect": "tcp:127.0.0.1:80", "bind": "container"}
         )
     assert there.stat() == before
+
+
+def test_a_client_that_has_gone_keeps_no_place_on_the_way_to_udp(box: Guest) -> None:
+    """No server of udp ends a connection: after some thousands of clients the proxy served no other."""
+    box.plug(px={"type": "proxy", "listen": "tcp:127.0.0.1:8080", "connect": "udp:127.0.0.1:8053", "bind": "container"})
+    descriptors = process(box) / "fd"
+    with serve(host_of(box.server).enter, "udp:127.0.0.1:8053"):
+        assert box.run("echo hello | timeout 1 nc 127.0.0.1 8080")[1].startswith("udp:127.0.0.1:8053 hello")
+        held = len(list(descriptors.iterdir()))
+        within(15, "both sockets are closed", lambda: len(list(descriptors.iterdir())) == held - 2)
