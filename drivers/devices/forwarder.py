@@ -31,6 +31,7 @@ from lxdnode.drivers.runtime.process import start_time
 
 _CLONE_NEWNET = 0x40000000
 _BACKLOG = 128
+_PORTS_OF_ROOT = range(1024)
 _CONNECTIONS, _OTHERS = 16384, 64
 """Most connections at a time, and descriptors for all else."""
 _NOBODY = (65534, 65534)
@@ -141,7 +142,8 @@ def _listen(address: Address, forward: Forward, tree: Root, files: list[tuple[in
     if address.is_file:
         files.append(_bind_file(own, address.host, forward, tree))
     else:
-        if address.protocol != "unix":
+        # With udp the option shares the port, and who binds it last gets all. 53 may be shared with a dnsmasq.
+        if address.protocol == "tcp" or (address.protocol == "udp" and address.port in _PORTS_OF_ROOT):
             own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         own.bind(address.target)
     if address.protocol != "udp":

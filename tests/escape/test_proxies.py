@@ -135,3 +135,14 @@ def test_a_client_that_has_gone_keeps_no_place_on_the_way_to_udp(box: Guest) -> 
         assert box.run("echo hello | timeout 1 nc 127.0.0.1 8080")[1].startswith("udp:127.0.0.1:8053 hello")
         held = len(list(descriptors.iterdir()))
         within(15, "both sockets are closed", lambda: len(list(descriptors.iterdir())) == held - 2)
+
+
+def test_nobody_takes_the_datagrams_of_its_port(box: Guest) -> None:
+    """Who bound it last got them all: any account of the host, or the proxy of another container."""
+    device = {"type": "proxy", "listen": "udp:127.0.0.1:8053", "connect": "udp:127.0.0.1:53"}
+    box.plug(px=device)
+    account = [*host_of(box.server).enter, "setpriv", "--reuid=12345"]
+    with pytest.raises(AssertionError), serve(account, device["listen"]):
+        pass
+    with pytest.raises(ApiError, match="Address already in use"):
+        box.plug(second=device)
