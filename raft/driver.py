@@ -213,7 +213,7 @@ class Driver:
         self.missing = self._find_missing()
         if self.missing:
             self.proposals.fail_unproposed(Unreachable(self.missing))
-        self.proposals.step(now)
+        self.proposals.step(now, self.state)
         self.proposals.paused = self.election.is_handing_over(now)
         if self.core.is_leader and self._has_room and (self._syncing is None or not self.core.alone):
             command = self.proposals.take(self.state)

@@ -152,14 +152,16 @@ class Proposals:
             if not waiter.proposed:
                 self._queue.pop(waiter.transaction.id, None)
 
-    def step(self, now: float) -> None:
-        """Bring what waits here to the leader, again after a while or when the leader changed."""
+    def step(self, now: float, state: State) -> None:
+        """Bring what waits here to the leader, again after a while, on a new link, or when the leader changed."""
         if self.core.term != self._term:
             self._term = self.core.term
             self._queue.clear()
             self._logged.clear()
         leader = (self.core.leader, self.core.term)
         if leader[0] is None or (leader[0] != self.own and leader[0] not in self.linked):
+            for waiter in self.waiting.values():
+                waiter.sent_to = (None, -1)
             return  # what is not sent is surely in no log
         due = [w for w in self.waiting.values() if w.sent_to != leader or now - w.sent_at > w.pause]
         for waiter in due:
@@ -169,7 +171,14 @@ class Proposals:
             for waiter in due:
                 self._enqueue(waiter.transaction, waiter.data, self.own)
         elif due:
-            self._forward(leader[0], due)
+            self._forward(leader[0], [waiter for waiter in due if not self._answer(waiter, state)])
+
+    def _answer(self, waiter: Waiter, state: State) -> bool:
+        """Ends one that was applied here already; whether it was."""
+        outcome = state.answer(waiter.transaction.id)
+        if outcome is not None:
+            self.applied(waiter.transaction.id, outcome)
+        return outcome is not None
 
     def _forward(self, leader: int, due: list[Waiter]) -> None:
         while due:
@@ -260,11 +269,9 @@ class Proposals:
 
     def look_up(self, state: State) -> None:
         """What waits may have been applied in entries that a snapshot took the place of."""
-        for identity, waiter in list(self.waiting.items()):
-            outcome = state.answer(identity)
-            if outcome is not None:
-                self.applied(identity, outcome)
-            elif waiter.proposed and waiter.transaction.born + 1 < state.first_answered:
+        for waiter in list(self.waiting.values()):
+            is_forgotten = waiter.proposed and waiter.transaction.born + 1 < state.first_answered
+            if not self._answer(waiter, state) and is_forgotten:
                 self._fail([waiter], Forgotten())
 
     def fail_unproposed(self, result: Unreachable | Full) -> None:

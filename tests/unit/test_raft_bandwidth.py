@@ -73,3 +73,28 @@ def test_a_large_change_of_a_member_without_a_vote_is_logged_once() -> None:
     world.run(1)
     assert world.leaders == leaders
     assert sum(len(command) > 500_000 for command in world.committed.values()) == 1
+
+
+def test_a_change_goes_at_once_on_a_new_link_however_long_its_pause_has_become() -> None:
+    world = World(1)
+    leader = world.lead(3)
+    follower = leader.number % 3 + 1
+    world.run(1)
+    world.cut_one_way(follower, leader.number)
+    call = world.propose(follower, transaction(leader.running.state, follower, writes=(Put("t", "", "n", b""),)))
+    world.run(1.1)
+    world.break_link(follower, leader.number, None)
+    world.run(0.1)
+    world.heal()
+    assert world.run(0.3, lambda: bool(call.outcome))
+
+
+def test_a_repeat_is_answered_on_a_follower_whose_disk_hangs() -> None:
+    """The leader takes the entry for one that is still on its way, and logs no other."""
+    world = World(1)
+    leader = world.lead(3)
+    follower = leader.number % 3 + 1
+    world.run(1)
+    world.members[follower].disk.slowness = 1e6
+    change = transaction(leader.running.state, follower, writes=(Put("t", "", "n", b""),))
+    assert world.commit(follower, change, seconds=1) == world.commit(follower, change, seconds=1)
