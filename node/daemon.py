@@ -31,6 +31,7 @@ from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.recovery import Recovery
 from lxdnode.node.cluster.sessions import Follower, Sessions
 from lxdnode.node.cluster.unknown import Unknown
+from lxdnode.node.containers import logs
 from lxdnode.node.containers.containers import Containers
 from lxdnode.node.durable import Notes
 from lxdnode.node.errors import NodeError, Unavailable, cause
@@ -83,6 +84,7 @@ def run(directory: Path, *, logfile: str | None, group: str | None, level: str) 
     directory.mkdir(mode=0o711, parents=True, exist_ok=True)
     _keep_or_spend_reserve(directory / "reserve")
     _close_folders(directory)
+    logs.check_own(directory / "logs")
     try:
         trio.run(_Daemon(directory, group, events).main)
     except (NodeError, ExceptionGroup) as error:
@@ -319,7 +321,7 @@ def _close_folders(directory: Path) -> None:
         with suppress(OSError):  # The disk may be full.
             (folder := directory.resolve() / name).mkdir(mode=0o711, exist_ok=True)
             mode = folder.lstat().st_mode
-            if not stat.S_ISLNK(mode) and not mode & stat.S_ISVTX:  # Else others may need it, as /var/log or /tmp.
+            if not stat.S_ISLNK(mode) and not mode & stat.S_ISVTX:  # Else others may need it.
                 folder.chmod(mode & ~rights)
 
 

@@ -13,6 +13,7 @@ import structlog
 import trio
 
 from lxdnode.node.containers.records import CONTAINERS
+from lxdnode.node.errors import NodeError
 from lxdnode.node.node import Node
 
 logger = structlog.get_logger(__name__)
@@ -26,6 +27,17 @@ _LOOK = 10.0
 """Seconds between two looks at their sizes. inotify would wake us for each line, and containers can use it up."""
 _LONGEST = 1 << 20
 """Bytes of a log of liblxc."""
+
+
+def check_own(logs: Path) -> None:
+    """NodeError when a link leads to a directory that others use, such as /var/log. Their folders would be removed as
+    those of containers, and who writes there could exchange an lxc.conf. Rejected: telling the folders apart."""
+    if not logs.is_symlink():
+        return
+    for folder in filter(Path.is_dir, (logs.resolve(), *logs.glob("*"))):
+        found = folder.lstat()
+        if found.st_uid != os.getuid() or found.st_mode & (0o077 if folder.parent == logs else 0o022):
+            raise NodeError(f"{logs} is a link, and others can use {folder}: let it lead to a directory of its own")
 
 
 async def keep(node: Node) -> None:
@@ -65,8 +77,6 @@ def expire(logs: Path, known: Collection[str], now: float) -> None:
 
 
 def _expire(folder: Path, known: bool, now: float) -> None:
-    if folder.parent.is_symlink() and not (folder / _KEPT).exists():
-        return  # Of another program, if the link leads to /var/log.
     if not known and _last_change(folder) < now - _UNKNOWN:
         shutil.rmtree(folder, ignore_errors=True)
         return

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from lxdnode.drivers.runtime.process import parent, words
+from lxdnode.node.containers.logs import check_own
 from lxdnode.node.daemon import _close_folders
 from tests.cluster.conftest import host_of
 from tests.escape.conftest import Guest
@@ -205,3 +206,18 @@ def test_a_state_directory_behind_a_link_is_closed_too(tmp_path: Path) -> None:
     (tmp_path / "state").symlink_to(moved)
     _close_folders(tmp_path / "state")
     assert moved.stat().st_mode & 0o7777 == 0o751
+
+
+@pytest.mark.parametrize(("name", "owner", "mode"), [("apt", 0, 0o755), ("postgresql", 12345, 0o700), (".", 0, 0o775)])
+def test_no_daemon_starts_whose_logs_lie_among_those_of_others(
+    directory: Path, name: str, owner: int, mode: int
+) -> None:
+    """It removed theirs, also by the name in a backup, and an account could have it empty any file."""
+    daemon, shared = Daemon(directory / f"linked{mode}"), directory / f"log{mode}"
+    for folder in (daemon.directory, shared, shared / "c1", shared / name):
+        folder.mkdir(mode=0o700, exist_ok=True)
+    (daemon.directory / "logs").symlink_to(shared)
+    check_own(daemon.directory / "logs")
+    os.chown(shared / name, owner, 0)
+    (shared / name).chmod(mode)
+    assert b"a directory of its own" in daemon.command("daemon", check=False).stderr

@@ -64,12 +64,3 @@ def test_a_file_that_cannot_be_removed_stops_nothing(tmp_path: Path, monkeypatch
     monkeypatch.setattr(Path, "unlink", unlink)
     expire(tmp_path, {"c1", "c2"}, NOW)
     assert left(tmp_path) == {"c1/lxc.log"}
-
-
-def test_logs_of_other_programs_stay_where_a_link_leads(tmp_path: Path) -> None:
-    (shared := tmp_path / "log").mkdir()
-    write(shared / "apt/history.log", 100 * HOUR)
-    write(shared / "gone/lxc.conf", 100 * HOUR)
-    (tmp_path / "logs").symlink_to(shared)
-    expire(tmp_path / "logs", set(), NOW)
-    assert left(shared) == {"apt/history.log"}
