@@ -28,6 +28,8 @@ from lxdnode.drivers.runtime.files import NEW, Attributes, Root
 NAME, TEMPLATES = "metadata.yaml", "templates"
 LIMIT = 1 << 20
 """Bytes of one file: it is read into memory, and whoever made an image chose its size."""
+_DEEPEST = 100
+"""Levels of maps and lists. Older versions of libyaml have no limit: the stack overflows, and the process dies."""
 MOST = 100_000
 """Keys, texts, maps and lists of a text: each takes some ten microseconds, and a megabyte of `[a,a,a` has half a
 million. A backup with hundreds of snapshots has a tenth of this."""
@@ -91,7 +93,11 @@ def load_plain(text: bytes) -> Any:
     than MOST things, and for aliases and %TAG: a few lines of them stand for more than any host can walk through, and
     nobody's tools write them here. It may take a second or two: call it from a worker thread."""
     _refuse_tag_directives(text)
+    depth = 0
     for number, event in enumerate(yaml.parse(text, Loader=yaml.CBaseLoader)):
+        depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
+        if depth > _DEEPEST:
+            raise yaml.YAMLError(f"its nesting depth is more than {_DEEPEST}")
         if isinstance(event, yaml.AliasEvent):
             raise yaml.YAMLError("aliases are not taken: write out what they stand for")
         if number > MOST:

@@ -49,7 +49,8 @@ def test_bad_metadata_is_refused_with_lxds_words(text: str, words: str) -> None:
         parse(text.encode())
 
 
-def test_a_text_that_is_nested_too_deep_ends_no_daemon() -> None:
-    """The limit is that of the libyaml in PyYAML 6.0.4. With 6.0.3 the stack overflows, and the process dies."""
+@pytest.mark.parametrize("depth", [101, 49_000])
+def test_a_text_that_is_nested_too_deep_ends_no_daemon(depth: int) -> None:
+    """The first meets our own limit, whatever libyaml has."""
     with pytest.raises(DriverError, match="nesting depth"):
-        parse(b"- " * 49_000 + b"a")
+        parse(b"- " * depth + b"a")
