@@ -34,6 +34,8 @@ _BACKLOG = 128
 _PORTS_OF_ROOT = range(1024)
 _CONNECTIONS, _OTHERS = 16384, 64
 """Most connections at a time, and descriptors for all else."""
+_SILENCE = 15
+"""Seconds after which a silent client of tcp is asked whether it is still there, and asked again."""
 _NOBODY = (65534, 65534)
 _PR_SET_NO_NEW_PRIVS = 38
 _DAC_OVERRIDE = 1 << 1
@@ -146,6 +148,10 @@ def _listen(address: Address, forward: Forward, tree: Root, files: list[tuple[in
         if address.protocol == "tcp" or (address.protocol == "udp" and address.port in _PORTS_OF_ROOT):
             own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         own.bind(address.target)
+    if address.protocol == "tcp":  # Connections inherit it. A client that has vanished would keep its place for ever.
+        own.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        own.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _SILENCE)
+        own.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _SILENCE)
     if address.protocol != "udp":
         own.listen(_BACKLOG)
     own.setblocking(False)

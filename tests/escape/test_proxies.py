@@ -2,6 +2,8 @@
 
 import os
 import socket
+import subprocess
+import sys
 import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
@@ -146,3 +148,23 @@ def test_nobody_takes_the_datagrams_of_its_port(box: Guest) -> None:
         pass
     with pytest.raises(ApiError, match="Address already in use"):
         box.plug(second=device)
+
+
+_VANISH = """\
+import socket, time
+with socket.create_connection(("127.0.0.1", 8080)) as client:
+    client.sendall(b"hello")
+    assert client.makefile("rb").read()
+    time.sleep(0.5)  # The server's end is acknowledged.
+    client.setsockopt(socket.IPPROTO_TCP, 19, 1)  # TCP_REPAIR: it closes without a word.
+"""
+
+
+def test_a_client_that_has_gone_without_a_word_keeps_no_place(box: Guest) -> None:
+    """It kept one for ever, although the server had hung up: a stranger could take all, and go."""
+    box.plug(px={"type": "proxy", "listen": "tcp:127.0.0.1:8080", "connect": "tcp:127.0.0.1:80"})
+    descriptors = process(box) / "fd"
+    with serve(["nsenter", f"--net={process(box)}/ns/net"], "tcp:127.0.0.1:80"):
+        subprocess.run([*host_of(box.server).enter, sys.executable, "-c", _VANISH], check=True)
+    held = len(list(descriptors.iterdir()))
+    within(30, "both sockets are closed", lambda: len(list(descriptors.iterdir())) == held - 2)
