@@ -3,14 +3,14 @@ that the leader will append.
 
 One entry carries all that wait. The local apply alone gives the outcome; until then they are proposed again by id."""
 
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 import msgspec
 
 from lxdnode.raft import membership
-from lxdnode.raft.core import Core, Message
+from lxdnode.raft.core import FLIGHT_BYTES, Core, Message
 from lxdnode.raft.errors import DiskFull, MembershipRefused, NotProposed, OutcomeUnknown, Outdated, Superseded, TooLarge
 from lxdnode.raft.halt import Halt
 from lxdnode.raft.journal import Journal
@@ -122,7 +122,8 @@ class Proposals:
     def conclude(self, waiter: Waiter, results: Sequence[Result]) -> Outcome:
         """The outcome, or the error that says why there is none. `results` is empty when nothing came in time."""
         if not results:
-            reason = "there is no leader" if self.core.leader is None else "the disks of the others take nothing"
+            reasons = {None: "there is no leader", self.own: "the disks of the others take nothing"}
+            reason = reasons.get(self.core.leader, "it could not be sent to the leader in time")
             raise OutcomeUnknown(waiter.transaction.id) if waiter.proposed else NotProposed((), reason)
         result = results[0]
         if isinstance(result, Refused):
@@ -163,7 +164,8 @@ class Proposals:
             for waiter in self.waiting.values():
                 waiter.sent_to = (None, -1)
             return  # what is not sent is surely in no log
-        due = [w for w in self.waiting.values() if w.sent_to != leader or now - w.sent_at > w.pause]
+        ready = self.waiting.values() if leader[0] == self.own else self._oldest()
+        due = [w for w in ready if w.sent_to != leader or now - w.sent_at > w.pause]
         for waiter in due:
             waiter.pause = 2 * waiter.pause if waiter.sent_to == leader else RETRY
             waiter.sent_to, waiter.sent_at = leader, now
@@ -172,6 +174,16 @@ class Proposals:
                 self._enqueue(waiter.transaction, waiter.data, self.own)
         elif due:
             self._forward(leader[0], [waiter for waiter in due if not self._answer(waiter, state)])
+
+    def _oldest(self) -> Iterator[Waiter]:
+        """Those that may be on their way to the leader at once. More would hold up this member's acknowledgements,
+        without which it learns no outcome, or break the link."""
+        size = 0
+        for waiter in self.waiting.values():
+            size += len(waiter.data)
+            if size > FLIGHT_BYTES:
+                return
+            yield waiter
 
     def _answer(self, waiter: Waiter, state: State) -> bool:
         """Ends one that was applied here already; whether it was."""

@@ -98,3 +98,8 @@ def test_a_repeat_is_answered_on_a_follower_whose_disk_hangs() -> None:
     world.members[follower].disk.slowness = 1e6
     change = transaction(leader.running.state, follower, writes=(Put("t", "", "n", b""),))
     assert world.commit(follower, change, seconds=1) == world.commit(follower, change, seconds=1)
+
+
+def test_a_follower_gets_through_more_large_changes_than_its_link_holds() -> None:
+    """All went at once, and its acknowledgements behind their copies. Callers that repeat kept it so for ever."""
+    assert Narrow(3).commits(80, 500_000, seconds=10)
