@@ -238,6 +238,8 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
     container = _container(request)
     container.load_config(request["configuration"])  # For the resource limits; a command works without them too.
     container.clear_config_item("lxc.environment")  # That of the start: a command has what is wanted now.
+    # Else liblxc asks the container's /proc whether a filter is needed, and root inside can have that say no.
+    container.set_config_item("lxc.seccomp.allow_nesting", "1")
     if (wanted := _namespaces(request["init"])) is None:
         raise ChildProcessError("its init has ended, or the first thread of that has")
     gate, opener = os.pipe()

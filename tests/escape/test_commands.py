@@ -240,3 +240,13 @@ def test_a_command_signals_no_command_of_another_container(guest: Guest, fingerp
             assert other.communicate(b"alive")[0] == b"alive"
     finally:
         guest.server.lxc("delete", "--force", "other")
+
+
+@pytest.mark.parametrize("status", ["", "Seccomp: 2"])
+def test_a_false_proc_frees_no_command_of_its_filter(guest: Guest, status: str) -> None:
+    """liblxc read there that the kernel has no filters, or that the command has one already."""
+    guest.server.patch(guest.url, {"config": {"security.syscalls.blacklist": "sethostname errno 1"}})
+    guest.power("start")
+    assert "not permitted" in guest.run("hostname free")[1]
+    assert guest.run(f"mount -t tmpfs none /proc && mkdir /proc/self && echo {status} > /proc/self/status") == (0, "")
+    assert "not permitted" in guest.run("hostname free")[1]
