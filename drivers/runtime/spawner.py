@@ -40,7 +40,7 @@ PATIENCE = 5
 """Seconds that a child which has run a command waits for another one."""
 
 _TAKEN, _WAITS, _GONE = b"t", b"w", b"g"
-_PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_CHILD_SUBREAPER = 1, 4, 36
+_PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_CAPBSET_READ, _PR_SET_CHILD_SUBREAPER = 1, 4, 23, 36
 _CLONE3, _CLONE_INTO_CGROUP = 435, 1 << 33
 _NAMESPACES = ("user", "mnt", "pid", "net", "ipc", "uts", "cgroup")
 _GO = b"go"
@@ -243,7 +243,7 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
     if (wanted := _namespaces(request["init"])) is None:
         raise ChildProcessError("its init has ended, or the first thread of that has")
     gate, opener = os.pipe()
-    pid = _enter(container, request | {"gate": gate}, descriptors, flags)
+    pid = _enter(container, request | {"gate": gate, "dropped": _dropped(request["init"])}, descriptors, flags)
     if _namespaces(pid) == wanted:
         os.write(opener, _GO)
     return pid
@@ -281,6 +281,13 @@ def _namespaces(pid: int) -> list[str] | None:
         return None
 
 
+def _dropped(init: int) -> list[int]:
+    """The capabilities that an init cannot have. liblxc drops only those that the container's /proc says there are."""
+    with open(f"/proc/{init}/status", "rb") as status:
+        kept = next(int(line.split()[1], 16) for line in status if line.startswith(b"CapBnd:"))
+    return [number for number in range(64) if not kept >> number & 1 and _libc.prctl(_PR_CAPBSET_READ, number) >= 0]
+
+
 def _become(request: Request) -> None:
     """Becomes the command, in its directory, once a word by the gate says that it has the namespaces of init.
 
@@ -292,6 +299,8 @@ def _become(request: Request) -> None:
     try:
         _close_all_but(request["gate"])
         if os.read(request["gate"], len(_GO)):
+            if any(_libc.prctl(_PR_CAPBSET_READ, number) == 1 for number in request["dropped"]):
+                raise PermissionError("it would have capabilities that init has not: start the container again")
             _libc.chdir(os.fsencode(request["directory"]))  # Where it cannot, it stays in `/`, as with LXD.
             status = lxc.attach_run_command((request["command"][0], request["command"]))
         else:

@@ -250,3 +250,14 @@ def test_a_false_proc_frees_no_command_of_its_filter(guest: Guest, status: str) 
     assert "not permitted" in guest.run("hostname free")[1]
     assert guest.run(f"mount -t tmpfs none /proc && mkdir /proc/self && echo {status} > /proc/self/status") == (0, "")
     assert "not permitted" in guest.run("hostname free")[1]
+
+
+@pytest.mark.parametrize("config", [{"raw.lxc": "lxc.cap.drop = net_raw"}, {"security.privileged": "true"}])
+def test_a_false_proc_gives_no_command_capabilities_that_were_dropped(guest: Guest, config: dict[str, str]) -> None:
+    """liblxc reads there how many the kernel has, and drops no others."""
+    guest.server.patch(guest.url, {"config": config})
+    guest.power("start")
+    assert guest.run("umount -l /proc && mkdir -p /proc/sys/kernel") == (0, "")
+    assert guest.run("echo 1 > /proc/sys/kernel/cap_last_cap") == (0, "")
+    done = guest.server.lxc("exec", guest.name, "--", "echo", "run", check=False)
+    assert done.stdout == b"" and b"capabilities" in done.stderr
