@@ -270,6 +270,7 @@ def _security(configuration: Configuration, layout: Layout) -> Iterable[str]:
         yield "lxc.mount.entry = sys dev/.lxc/sys sysfs create=dir,optional 0 0"
     if configuration.seccomp:
         yield f"lxc.seccomp.profile = {configuration.seccomp}"
+        yield "lxc.seccomp.allow_nesting = 1"  # Else it gets no filter when the daemon has one, as in a container.
 
 
 def _limits(limits: Iterable[Setting], layout: Layout) -> Iterable[str]:

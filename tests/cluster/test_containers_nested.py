@@ -71,5 +71,8 @@ def test_a_container_runs_in_a_container(server: Daemon, outer: str) -> None:
     assert (
         run(server, "lxc", "exec", "-T", "inner", "--", "sh", "-c", "chown 5 /root && ls /dev/lxd").stdout == b"sock\n"
     )
+    filters = run(server, "lxc", "exec", "-T", "inner", "--", "grep", "Seccomp_filters", "/proc/1/status").stdout
+    inherited = run(server, "grep", "Seccomp_filters", "/proc/self/status").stdout
+    assert int(filters.split()[1]) == int(inherited.split()[1]) + 1  # liblxc gave none to who had one already.
     run(server, "lxc", "delete", "--force", "inner")
     run(server, str(LXD_NODE), "shutdown")
