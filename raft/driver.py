@@ -260,6 +260,7 @@ class Driver:
         (self.connected.add if up else self.connected.discard)(member)
         self.core.connect(member, up=up)
         self.liveness.forget_link(member)
+        self.proposals.forget_link(member)
         self.snapshots.sender.interrupt(member)
         self.reads.forget(member)
         # Nor is a question answered that is still unread: who has started anew would take it for the answer to a later

@@ -161,8 +161,6 @@ class Proposals:
             self._logged.clear()
         leader = (self.core.leader, self.core.term)
         if leader[0] is None or (leader[0] != self.own and leader[0] not in self.linked):
-            for waiter in self.waiting.values():
-                waiter.sent_to = (None, -1)
             return  # what is not sent is surely in no log
         ready = self.waiting.values() if leader[0] == self.own else self._oldest()
         due = [w for w in ready if w.sent_to != leader or now - w.sent_at > w.pause]
@@ -174,6 +172,12 @@ class Proposals:
                 self._enqueue(waiter.transaction, waiter.data, self.own)
         elif due:
             self._forward(leader[0], [waiter for waiter in due if not self._answer(waiter, state)])
+
+    def forget_link(self, member: int) -> None:
+        """What was sent to a member may be lost with its link."""
+        for waiter in self.waiting.values():
+            if waiter.sent_to[0] == member:
+                waiter.sent_to = (None, -1)
 
     def _oldest(self) -> Iterator[Waiter]:
         """Those that may be on their way to the leader at once. More would hold up this member's acknowledgements,

@@ -260,7 +260,8 @@ class Transport:
         wanted = {"type": "hello", "cluster": own.cluster, "epoch": own.epoch, "member": member}
         for key, value in wanted.items():
             if theirs.get(key) != value:
-                raise HelloRefused(f"the other end says {key} {theirs.get(key)}, member {member} here has {value}")
+                said = str(theirs.get(key))[:100]
+                raise HelloRefused(f"the other end says {key} {said}, member {member} here has {value}")
         if theirs.get("to", own.member) != own.member:  # it will hang up, and must not take the place of the link
             raise HelloRefused(f"the other end takes this one for member {theirs['to']}")
         return frames, messages[1:]

@@ -84,7 +84,6 @@ def test_a_change_goes_at_once_on_a_new_link_however_long_its_pause_has_become()
     call = world.propose(follower, transaction(leader.running.state, follower, writes=(Put("t", "", "n", b""),)))
     world.run(1.1)
     world.break_link(follower, leader.number, None)
-    world.run(0.1)
     world.heal()
     assert world.run(0.3, lambda: bool(call.outcome))
 
