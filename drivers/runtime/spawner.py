@@ -23,7 +23,7 @@ import sys
 
 import _lxc as lxc
 
-from lxdnode.drivers.runtime import surroundings
+from lxdnode.drivers.runtime import surroundings, threshold
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -137,6 +137,7 @@ def _container(request: Request) -> Any:
 
 def _start(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
     """Starts a container from its configuration file and answers init's pid; its reasons are in its log."""
+    _kept = threshold.guard()
     container = _container(request)
     if not container.load_config(request["configuration"]):
         answer("error", f"liblxc refuses the configuration {request['configuration']}")

@@ -1,6 +1,7 @@
 """Root inside a container has its init in states in which /proc says little of it, or what is not so."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -145,3 +146,28 @@ def test_a_command_has_no_keys_of_others(guest: Guest, init: int, monkeypatch: p
     start_next_daemon(guest)
     for _ in range(4):  # Some are served by the same child of the spawner.
         assert guest.run("/sbin/init key") == (0, "")
+
+
+_OVERWRITER = """\
+#!/bin/sh
+echo changed > /proc/self/fd/9
+mkdir /done
+exec sleep 100
+"""
+
+
+def test_no_program_of_the_host_is_init(guest: Guest, init: int, outside: Outside) -> None:
+    """liblxc had the host's control groups open, and `..` leads on from there. Root inside got the file by /proc/1/exe,
+    and could write it if it had one of his ids."""
+    held = Path(f"/proc/{parent(init)}/fd").iterdir()
+    number = min(int(one.name) for one in held if one.is_dir())
+    program = shutil.copy(guest.rootfs / "bin/sh", outside.path)
+    os.chown(program, Path(f"/proc/{init}").stat().st_uid, -1)
+    guest.power("stop")
+    way = f"/proc/self/fd/{number}/../../../..{program}"
+    (guest.rootfs / "sbin/init").write_text(f"#!{way}\nexec /bin/sh /overwrite 9< /proc/1/exe\n")
+    (guest.rootfs / "overwrite").write_text(_OVERWRITER)
+    started = guest.server.lxc("start", guest.name, check=False)
+    within(10, "it has tried", lambda: started.returncode or (guest.rootfs / "done").exists())
+    assert Path(program).read_bytes()[:4] == b"\x7fELF"
+    assert b"No such file or directory" in started.stderr
