@@ -6,6 +6,7 @@ is part of the spawner and imports as little."""
 
 import ctypes
 import os
+import stat
 import sys
 
 _DESCRIPTORS = range(3, 256)
@@ -14,8 +15,15 @@ _READ, _WRITE = 1, 2
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
+def _may_be_directory(descriptor: int) -> bool:
+    try:
+        return stat.S_ISDIR(os.fstat(descriptor).st_mode)
+    except OSError:  # It is not open, or the container's filter or AppArmor profile forbids the look.
+        return True
+
+
 def _execute(program: int, arguments: int) -> int:
-    for descriptor in filter(os.path.isdir, _DESCRIPTORS):
+    for descriptor in filter(_may_be_directory, _DESCRIPTORS):
         _libc.close(descriptor)
     return int(_libc.execvp(ctypes.c_void_p(program), ctypes.c_void_p(arguments)))
 
