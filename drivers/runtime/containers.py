@@ -7,6 +7,7 @@ import contextlib
 import os
 import re
 import signal
+import socket
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -179,6 +180,7 @@ class Runtime:
         self.spawner = spawner
         self.layout = layout
         self.directory = directory
+        self._starts: dict[str, trio.Event] = {}  # by name; set when liblxc has answered
 
     async def start(self, configuration: Configuration, file: Path, state: checkpoint.Kept | None = None) -> Running:
         """Writes the configuration to `file` and starts the container, with the processes of a `state` that was written
@@ -189,9 +191,7 @@ class Runtime:
             async with staged(configuration) as configuration:
                 await trio.to_thread.run_sync(self._prepare, configuration, file)
                 if state is None:
-                    pid = await self.spawner.ask(
-                        "start", path=str(self.directory), name=configuration.name, configuration=str(file)
-                    )
+                    pid = await self._ask_to_start(configuration.name, file)
                 else:
                     pid = await checkpoint.restore(
                         self.spawner, self.directory, configuration, file, state, self.layout
@@ -205,6 +205,29 @@ class Runtime:
         if running is None:
             raise DriverError(f"Container {configuration.name} ended right after its start")
         return running
+
+    async def _ask_to_start(self, name: str, file: Path) -> str:
+        self._starts[name] = answered = trio.Event()
+        try:
+            return await self.spawner.ask("start", path=str(self.directory), name=name, configuration=str(file))
+        finally:
+            self._starts.pop(name, None)
+            answered.set()
+
+    async def give_up(self, name: str) -> bool:
+        """Has a start fail that does not end soon; False when there is none. liblxc waits for ever at a mount point
+        that is a pipe. Rejected: to look for pipes first. Another container can make one in a disk that both have."""
+        if (answered := self._starts.get(name)) is None or await _comes_soon(answered):
+            return False
+        pid = await trio.to_thread.run_sync(lambda: dict(self.scan()).get(name))
+        if pid is None or answered.is_set():
+            return False
+        monitor = Process.open(parent(pid) or 0)
+        if init := Process.open(pid):
+            init.signal(signal.SIGKILL)
+        while monitor and not await _comes_soon(answered):
+            _wake(monitor)
+        return True
 
     async def check(self, lines: str) -> None:
         """Lets liblxc read lines of a configuration. DriverError when it refuses them."""
@@ -286,6 +309,26 @@ class Runtime:
         with contextlib.suppress(DriverError):  # The host is slow, or root inside holds it up: it goes on alone.
             await reach(name, groups.remember)
         return Running(name, init, monitor, groups, stopped) if groups.name or init.alive else None
+
+
+async def _comes_soon(event: trio.Event) -> bool:
+    with trio.move_on_after(_KILL_PATIENCE):
+        await event.wait()
+    return event.is_set()
+
+
+def _wake(monitor: Process) -> None:
+    """Shuts the socket at which a monitor waits for an init that has died: it has both ends open. Rejected: to kill it
+    in any case. It would not bring back the interfaces of the host."""
+    try:
+        first_argument = int(Path(f"/proc/{monitor.pid}/syscall").read_text().split()[1], 16)
+        if Path(f"/proc/{monitor.pid}/fd/{first_argument}").is_socket():
+            with socket.socket(fileno=monitor.take(first_argument)) as waited:
+                waited.shutdown(socket.SHUT_RD)
+    except PermissionError:  # The host forbids all tracing.
+        monitor.signal(signal.SIGKILL)
+    except (OSError, IndexError):
+        return  # It is at work, or has ended.
 
 
 def _is_monitor(pid: int, name: str) -> bool:

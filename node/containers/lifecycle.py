@@ -197,10 +197,10 @@ class Lifecycle:
 
     async def stop(self, id: str, *, timeout: int = -1, force: bool = False, stateful: bool = False) -> None:
         """Stops a container: at once with `force` or a timeout of 0, else cleanly within `timeout` seconds (-1: no
-        limit). A forced stop joins a clean one that waits, and ends a start whose processes do not come back.
-        `stateful`: their state is stored first, and they go on when it cannot be."""
+        limit). A forced stop joins a clean one that waits, and ends a start that is held up.
+        `stateful`: the state of its processes is stored first, and they go on when it cannot be."""
         force = force or timeout == 0
-        if force and self._node.locks.holder(id) == "start" and self.runner.checkpoints.give_up(id):
+        if force and await self._give_up_start(id):
             async with self._node.locks.hold(id, "stop"):
                 return
         if force and id in self._ending:
@@ -224,6 +224,11 @@ class Lifecycle:
             else:
                 await self._end(id, live, timeout, force)
             await self._delete_ephemeral(id)
+
+    async def _give_up_start(self, id: str) -> bool:
+        if self._node.locks.holder(id) == "start" and self.runner.checkpoints.give_up(id):
+            return True
+        return self.runner.found.is_set() and await self.runner.runtime.give_up(self.runner.reports.name(id))
 
     async def restart(self, id: str, *, timeout: int = -1, force: bool = False) -> None:
         """Stops a container as `stop` does and starts it again, whoever does so when this daemon falls in between; an

@@ -3,11 +3,17 @@ writer that never comes."""
 
 import json
 import os
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.host.cgroup import detect
+from lxdnode.drivers.runtime.containers import Runtime
+from lxdnode.drivers.runtime.spawning import Spawner
+from tests.cluster.conftest import host_of
 from tests.escape.conftest import Guest
 from tests.harness.daemons import Daemon, within
 
@@ -54,3 +60,33 @@ def test_who_holds_up_its_way_to_another_server_can_be_stopped_all_the_same(pair
         assert b"stopped by force while its files were sent" in copied.result(20).stderr
     within(10, "nothing is left", lambda: not arriving.parent.exists())
     one.lxc("delete", "evil")
+
+
+def waits_at_pipe(guest: Guest) -> bool:
+    runtime = Runtime(Spawner(), detect(), guest.server.directory / "containers")
+    return any(
+        Path(f"/proc/{init}/wchan").read_text() in ("wait_for_partner", "fifo_open") for _, init in runtime.scan()
+    )
+
+
+@pytest.mark.parametrize("action", ["start", "restart", "reboot"])
+def test_who_holds_up_its_start_can_be_stopped_all_the_same(server: Daemon, guest: Guest, action: str) -> None:
+    """liblxc opens each mount point. Nobody could stop, change or delete the container any more."""
+    subprocess.run([*host_of(server).enter, "ip", "link", "add", action, "type", "veth"], check=True)
+    guest.plug(lent={"type": "nic", "nictype": "physical", "parent": action, "name": "lent"})
+    guest.power("start")
+    assert guest.run("umount -l /sys && rmdir /sys && mkfifo /sys") == (0, "")
+    if action == "start":
+        guest.power("stop")
+    if action == "reboot":
+        guest.run("reboot -f")
+    else:
+        server.request("PUT", f"{guest.url}/state", {"action": action, "force": True})
+    try:
+        within(20, "it waits", lambda: waits_at_pipe(guest))
+        server.lxc("stop", "--force", guest.name, timeout=15)
+        assert server.get(guest.url)["status"] == "Stopped"
+    finally:
+        with open(guest.rootfs / "sys", "r+b", buffering=0):
+            (guest.rootfs / "sys").unlink()
+    guest.power("start")  # The host has its interface back.
