@@ -156,15 +156,18 @@ exec sleep 100
 """
 
 
-def test_no_program_of_the_host_is_init(guest: Guest, init: int, outside: Outside) -> None:
+def test_no_program_of_the_host_is_init(guest: Guest, outside: Outside) -> None:
     """liblxc had the host's control groups open, and `..` leads on from there. Root inside got the file by /proc/1/exe,
     and could write it if it had one of his ids."""
+    guest.power("start")
+    init = guest.server.get(f"{guest.url}/state")["pid"]
     held = Path(f"/proc/{parent(init)}/fd").iterdir()
     number = min(int(one.name) for one in held if one.is_dir())
     program = shutil.copy(guest.rootfs / "bin/sh", outside.path)
     os.chown(program, Path(f"/proc/{init}").stat().st_uid, -1)
     guest.power("stop")
     way = f"/proc/self/fd/{number}/../../../..{program}"
+    (guest.rootfs / "sbin/init").unlink()
     (guest.rootfs / "sbin/init").write_text(f"#!{way}\nexec /bin/sh /overwrite 9< /proc/1/exe\n")
     (guest.rootfs / "overwrite").write_text(_OVERWRITER)
     started = guest.server.lxc("start", guest.name, check=False)
