@@ -168,6 +168,7 @@ def test_no_program_of_the_host_is_init(guest: Guest, outside: Outside) -> None:
     guest.power("stop")
     way = f"/proc/self/fd/{number}/../../../..{program}"
     (guest.rootfs / "sbin/init").unlink()
+    (guest.rootfs / "sbin/init").touch(0o755)
     (guest.rootfs / "sbin/init").write_text(f"#!{way}\nexec /bin/sh /overwrite 9< /proc/1/exe\n")
     (guest.rootfs / "overwrite").write_text(_OVERWRITER)
     started = guest.server.lxc("start", guest.name, check=False)
