@@ -178,7 +178,7 @@ class Driver:
             "prevote_ok": self.election.on_promise,
             "timeout_now": self.election.on_handed_over,
             "propose": self._handle_forwarded,
-            "refused": lambda member, message: self.proposals.on_refused(message["id"], message["reason"]),
+            "refused": lambda member, message: self.proposals.on_refused(member, message["id"], message["reason"]),
             "barrier": lambda member, message: self.reads.on_question(member, message["token"]),
             "barrier_ok": lambda member, message: self.reads.on_answer(message["token"], message["index"]),
             "snapshot": self._handle_snapshot,

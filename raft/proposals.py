@@ -274,13 +274,15 @@ class Proposals:
     def _refuse(self, queued: _Queued, reason: str) -> None:
         del self._queue[queued.transaction.id]
         if queued.origin == self.own:
-            self.on_refused(queued.transaction.id, reason)
+            self.on_refused(self.own, queued.transaction.id, reason)
         else:
             self.send(queued.origin, {"type": "refused", "id": queued.transaction.id, "reason": reason})
 
-    def on_refused(self, identity: str, reason: str) -> None:
-        waiter = self.waiting.pop(identity, None)
-        if waiter is not None:
+    def on_refused(self, member: int, identity: str, reason: str) -> None:
+        """The word of a former leader does not count once another one was asked, who may have appended it."""
+        waiter = self.waiting.get(identity)
+        if waiter is not None and waiter.sent_to[0] == member:
+            del self.waiting[identity]
             waiter.end(Refused(reason))
 
     def look_up(self, state: State) -> None:

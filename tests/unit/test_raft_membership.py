@@ -97,6 +97,17 @@ def test_unsafe_changes_are_refused() -> None:
     assert lone.driver.journal.members == Members((1, 2, 3), (4, 5))
 
 
+def test_a_late_refusal_of_a_former_leader_ends_no_change() -> None:
+    lone = Lone()
+    lone.append(2, lone.driver.journal.last, term=2)
+    identity = lone.propose().transaction.id
+    lone.append(3, lone.driver.journal.last, term=3)
+    assert lone.sent("propose", 2) == lone.sent("propose", 3) != []
+    lone.hear(2, "refused", id=identity, reason="late")
+    lone.hear(3, "refused", id=identity, reason="in time")
+    assert lone.results == [Refused("in time")]
+
+
 def test_a_configuration_counts_from_its_append_and_goes_with_its_entry() -> None:
     lone = Lone(voters=(1, 2, 3), learners=(4,))
     lone.lead()
