@@ -214,7 +214,7 @@ def _fork_into(leaf: str | None) -> tuple[int, bool]:
 def _begin(request: Request, descriptors: Sequence[int], report: int, inside: bool) -> None:
     """Starts the command in a child, and writes its pid or why there is none to `report`. Never returns."""
     try:
-        _close_all_but(report, *descriptors)  # Whoever gets the socket for requests is root of the host.
+        surroundings.close_all_but(report, *descriptors)  # Whoever gets the socket for requests is root of the host.
         os.setsid()  # A signal to a process group (`kill 0`) reaches its members in all containers.
         os.write(report, b"%d" % _start_command(request, descriptors, inside))
     except Exception as error:
@@ -298,7 +298,7 @@ def _become(request: Request) -> None:
     No exception may leave this. To print it, Python reads source files and imports codecs, here the container's."""
     status = _NOT_RUN
     try:
-        _close_all_but(request["gate"])
+        surroundings.close_all_but(request["gate"])
         if os.read(request["gate"], len(_GO)):
             if any(_libc.prctl(_PR_CAPBSET_READ, number) == 1 for number in request["dropped"]):
                 raise PermissionError("it would have capabilities that init has not: start the container again")
@@ -310,15 +310,6 @@ def _become(request: Request) -> None:
         os.write(2, f"The command is not run: {error!r}\n".encode())
     finally:
         os._exit(status)
-
-
-def _close_all_but(*kept: int) -> None:
-    """Standard input, output and error stay as well."""
-    first = 3
-    for descriptor in (*sorted(kept), 2**31 - 1):
-        if first < descriptor:
-            os.closerange(first, descriptor)
-        first = descriptor + 1
 
 
 def _console(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
@@ -342,7 +333,7 @@ def _console(request: Request, descriptors: Sequence[int], answer: Answer) -> No
 def _let_go(master: int) -> None:
     """Leaves a console, and reads it until the monitor has closed its end. A monitor that waits to write there does not
     see that we have left, and would serve nobody any more."""
-    _close_all_but(master)  # The monitor knows us by a socket, which the binding does not tell.
+    surroundings.close_all_but(master)  # The monitor knows us by a socket, which the binding does not tell.
     os.set_blocking(master, True)
     try:
         while os.read(master, 65536):

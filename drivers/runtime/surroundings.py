@@ -61,6 +61,15 @@ def leave_keys() -> None:
         raise OSError(ctypes.get_errno(), "No keyring can be made (sysctl kernel.keys)")
 
 
+def close_all_but(*kept: int) -> None:
+    """Closes the other descriptors of this process. Standard input, output and error stay as well."""
+    first = 3
+    for descriptor in (*sorted(kept), 2**31 - 1):
+        if first < descriptor:
+            os.closerange(first, descriptor)
+        first = descriptor + 1
+
+
 def _limit(kind: int, soft: int, hard: int) -> None:
     pair = ctypes.c_uint64 * 2
     if _libc.prlimit64(0, kind, pair(soft, hard), None):
