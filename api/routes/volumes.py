@@ -240,7 +240,7 @@ def locate(call: Call, view: View, *, or_snapshot: bool = False) -> tuple[int, s
     if not holders:
         raise NotFound(f"Volume '{name}' not found")
     if len(holders) > 1:
-        raise NodeError(f"more than one node has a volume named {name}")
+        raise NodeError(f"more than one node has a volume named {name}: say which with --target")
     return next(iter(holders.items()))
 
 

@@ -99,6 +99,8 @@ def _check_change(pool: Pool, old: Mapping[str, str], changed: Mapping[str, str]
             raise Invalid(f'Storage pool "{pool.name}" lies in no file of its own: enlarge what it lies on')
         if parse_size(changed["size"]) < parse_size(old.get("size", "")):
             raise Invalid(f'Storage pool "{pool.name}" cannot shrink: give a size above {old["size"]}')
+        if pool.driver == "btrfs" and parse_size(changed["size"]) < 256 << 20:
+            raise Invalid(f'Storage pool "{pool.name}" cannot grow so little: the kernel wants 256MiB or more')
 
 
 def _with_source(own: dict[str, str], old: Mapping[str, str]) -> dict[str, str]:

@@ -215,6 +215,16 @@ def test_a_pool_grows_on_the_member_that_is_named(cluster: Cluster) -> None:
     cluster[1].lxc("storage", "delete", "small")
 
 
+def test_a_size_to_which_the_kernel_grows_no_pool_is_refused(pool: Daemon) -> None:
+    pool.lxc("storage", "create", "tiny", "btrfs", "size=200MiB")
+    try:
+        assert b"256MiB or more" in pool.lxc("storage", "set", "tiny", "size=250MiB", check=False).stderr
+        pool.lxc("storage", "set", "tiny", "size=256MiB")
+        assert pool.get("/1.0/storage-pools/tiny/resources")["space"]["total"] == 256 << 20
+    finally:
+        pool.lxc("storage", "delete", "tiny")
+
+
 def test_a_pool_whose_file_has_grown_before_a_crash_takes_the_room(pool: Daemon) -> None:
     (pool.directory / "disks/.fast.img.grows").touch()
     os.truncate(pool.directory / "disks/fast.img", 2 << 30)

@@ -108,7 +108,7 @@ def test_volumes_belong_to_members(cluster: Cluster) -> None:
     assert cluster[1].get(f"{volumes}/custom") == []
     assert cluster[1].get(volumes) == [f"{volumes}/custom/v1"]
     cluster[1].post(f"{volumes}/custom", {"name": "v1"})
-    with pytest.raises(ApiError, match="more than one node has a volume named v1"):
+    with pytest.raises(ApiError, match="more than one node has a volume named v1: say which with --target"):
         cluster[3].get(f"{volumes}/custom/v1")
     cluster[3].post(f"{volumes}/custom/v1?target=m2", {"name": "v2"})
     assert cluster[1].get(f"{volumes}/custom/v2")["location"] == "m2"
