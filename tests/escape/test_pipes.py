@@ -3,6 +3,7 @@ writer that never comes."""
 
 import json
 import os
+import signal
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +15,7 @@ from lxdnode.drivers.host.cgroup import detect
 from lxdnode.drivers.runtime.containers import Runtime
 from lxdnode.drivers.runtime.spawning import Spawner
 from tests.cluster.conftest import host_of
-from tests.escape.conftest import Guest
+from tests.escape.conftest import Guest, Outside
 from tests.harness.daemons import Daemon, within
 
 
@@ -86,6 +87,26 @@ def test_who_holds_up_its_start_can_be_stopped_all_the_same(server: Daemon, gues
         within(20, "it waits", lambda: waits_at_pipe(guest))
         server.lxc("stop", "--force", guest.name, timeout=15)
         assert server.get(guest.url)["status"] == "Stopped"
+    finally:
+        with open(guest.rootfs / "sys", "r+b", buffering=0):
+            (guest.rootfs / "sys").unlink()
+    guest.power("start")  # The host has its interface back.
+
+
+def test_a_start_that_outlasts_its_daemon_is_ended(server: Daemon, guest: Guest, outside: Outside) -> None:
+    """The next one took it for a container that runs. Its init still had the host's root."""
+    subprocess.run([*host_of(server).enter, "ip", "link", "add", "outlasts", "type", "veth"], check=True)
+    guest.plug(lent={"type": "nic", "nictype": "physical", "parent": "outlasts", "name": "lent"})
+    server.patch(guest.url, {"config": {"boot.autostart": "false"}})
+    guest.power("start")
+    guest.run("umount -l /sys && rmdir /sys && mkfifo /sys && reboot -f")
+    try:
+        within(20, "it waits", lambda: waits_at_pipe(guest))
+        server.signal(signal.SIGTERM)
+        assert server.process is not None and server.process.wait(20) == 0
+        server.start().wait_ready(20)
+        assert server.lxc("file", "pull", f"evil{outside.path}/secret", "-", check=False).stdout == b""
+        assert not waits_at_pipe(guest)
     finally:
         with open(guest.rootfs / "sys", "r+b", buffering=0):
             (guest.rootfs / "sys").unlink()

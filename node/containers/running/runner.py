@@ -130,7 +130,12 @@ class Runner(LiveContainers):
             paths.starting.touch()
             state = await self.checkpoints.kept(id, configuration.parts, undo, held) if stateful else None
             async with gate.attended(configuration):
-                running = await self.runtime.start(configuration, paths.configuration, state)
+                try:
+                    running = await self.runtime.start(configuration, paths.configuration, state)
+                except trio.Cancelled:
+                    if not held:  # Who settles a move ends that one.
+                        undo.leave()  # liblxc goes on. By `paths.starting` the next daemon ends what comes of it.
+                    raise
             live = Live(running, found, plugged, listening)
             live.pausing = held
             undo.add(f"kill {found.name}", self._kill, live)
