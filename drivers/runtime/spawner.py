@@ -137,7 +137,7 @@ def _container(request: Request) -> Any:
 
 def _start(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
     """Starts a container from its configuration file and answers init's pid; its reasons are in its log."""
-    _kept = threshold.guard()
+    threshold.guard()
     container = _container(request)
     if not container.load_config(request["configuration"]):
         answer("error", f"liblxc refuses the configuration {request['configuration']}")

@@ -1,6 +1,7 @@
 """Other accounts of the host, and who works in the files of a container there, against the daemon."""
 
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -81,13 +82,15 @@ def test_a_backup_of_the_store_leaves_the_devices_of_the_host(server: Daemon, tm
 
 
 _KNOCK = """\
-import os, socket, sys
+import contextlib, os, socket, sys
 os.setgroups([]), os.setgid(12345), os.setuid(12345)
-for _ in range(4000):
-    with socket.socket(socket.AF_UNIX) as stranger:
+refused = 0
+while refused < 4000:
+    with socket.socket(socket.AF_UNIX) as stranger, contextlib.suppress(BrokenPipeError):
         stranger.connect("\\0" + sys.argv[1])
         stranger.send(bytes(24))
         stranger.recv(1)
+        refused += 1
 """
 
 
@@ -99,6 +102,31 @@ def test_nobody_fills_the_disk_by_the_socket_of_liblxc(guest: Guest) -> None:
     subprocess.run([*host_of(guest.server).enter, sys.executable, "-c", _KNOCK, name], check=True)
     assert "Message denied" in log.read_text()
     within(15, "the log is short", lambda: log.stat().st_size < 1 << 20)
+
+
+_CROWD = """
+import os, socket, sys
+os.setgroups([]), os.setgid(12345), os.setuid(12345)
+crowd = [socket.socket(socket.AF_UNIX) for _ in range(900)]
+for stranger in crowd:
+    stranger.connect_ex("\\0" + sys.argv[1])
+crowd[-1].settimeout(5)
+try:
+    crowd[-1].send(bytes(24)), crowd[-1].recv(1)
+except OSError:
+    pass
+"""
+
+
+def test_nobody_kills_a_container_by_the_socket_of_liblxc(guest: Guest) -> None:
+    """It kept each connection that said nothing, and killed init when it had no descriptor for the next."""
+    guest.power("start")
+    name = guest.server.directory / "containers/evil/command"
+    monitor = parent(guest.server.get(f"{guest.url}/state")["pid"])
+    assert monitor is not None
+    resource.prlimit(monitor, resource.RLIMIT_NOFILE, (200, 200))  # It may have a million.
+    subprocess.run([*host_of(guest.server).enter, sys.executable, "-c", _CROWD, name], check=True)
+    assert guest.run("echo alive") == (0, "alive\n")
 
 
 def test_nobody_keeps_a_container_from_ending(guest: Guest) -> None:
