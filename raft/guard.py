@@ -20,6 +20,7 @@ class Guard:
         self.off = off
         self.heard_at = float("-inf")  # when a leader of the current term was heard last
         self.not_before = 0  # where the others committed that this member lost its log
+        self.resent_in: dict[int, int] = {}  # as leader: the round that began when a member's refusal was followed
         self._votes: tuple[int, set[int]] = (0, set())
         self._compared = 0  # up to where the append at hand reaches
         self._agreed = 0  # up to where this log was found to agree with it
@@ -234,6 +235,18 @@ def answers_are_of_this_log(guard: Guard, now: float, member: int, message: Mess
     return message if message["next_node_idx"] - 1 <= guard.journal.last else None
 
 
+def refusals_count_once(guard: Guard, now: float, member: int, message: Message) -> Message | None:
+    """Who refuses an append refuses all that are in flight behind it, and would be sent the same entries for each.
+    A new round tells those refusals from one of what is sent now."""
+    if not message["reset"]:
+        return message
+    if message.get("round", 0) < guard.resent_in.get(member, 0):
+        return message | {"reset": False}
+    guard.core.round += 1
+    guard.resent_in[member] = guard.core.round
+    return message
+
+
 def lost_entries_are_sent_again(guard: Guard, now: float, member: int, message: Message) -> Message | None:
     """A member whose store was lost, or whose disk forgot what it had synced, refuses what it had acknowledged: that is
     taken back, or it would never be sent again. What was committed with its help stays so."""
@@ -259,7 +272,7 @@ _RULES: dict[str, tuple[Rule, ...]] = {
     "append_entries": (matching_entries_stay,),
     "request_vote": (strangers_must_be_ahead, who_forgot_elects_nobody, live_leaders_are_kept, lost_votes_are_repeated),
     "response_vote": (voters_elect, votes_count_once),
-    "next_node_idx": (followers_are_members, answers_are_of_this_log, lost_entries_are_sent_again),
+    "next_node_idx": (followers_are_members, answers_are_of_this_log, refusals_count_once, lost_entries_are_sent_again),
 }
 
 _AFTER_ANSWERS = (next_never_back_by_ack, next_never_up_by_reset)

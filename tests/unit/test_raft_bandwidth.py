@@ -102,3 +102,21 @@ def test_a_repeat_is_answered_on_a_follower_whose_disk_hangs() -> None:
 def test_a_follower_gets_through_more_large_changes_than_its_link_holds() -> None:
     """All went at once, and its acknowledgements behind their copies. Callers that repeat kept it so for ever."""
     assert Narrow(3).commits(80, 500_000, seconds=10)
+
+
+def test_a_new_leader_sends_once_what_a_distant_voter_lacks() -> None:
+    """It sent 2 MB for each append that was refused, and nothing was committed until all those copies had arrived."""
+    world = Narrow(3)
+    leader = world.leader()
+    assert leader is not None
+    away, heir = (number for number in world.members if number != leader.number)
+    world.kill(away)
+    assert world.commits(7, 500_000, seconds=5, asked=heir)
+    world.delay = (0.05, 0.055)
+    world.kill(leader.number)
+    world.start(away)
+    assert world.run(5, lambda: world.leader() is not None)
+    for _ in range(20):
+        world.propose(heir, transaction(world.members[heir].running.state, heir))
+        world.run(0.005)
+    assert world.commits(1, 100, seconds=1.5, asked=heir)

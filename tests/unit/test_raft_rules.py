@@ -254,8 +254,17 @@ def of_two_refusals_the_lower_is_followed(off: Collection[str]) -> None:  # faul
     for _ in range(6):
         lone.propose()
     lone.acknowledge(2, 3, success=False, reset=True)
-    lone.acknowledge(2, 6, success=False, reset=True)
+    lone.acknowledge(2, 6, success=False, reset=True, round=core.round)
     assert core.next_of(2) == 4
+
+
+@needs("refusals_count_once")
+def entries_go_again_only_when_their_last_copy_is_refused(off: Collection[str]) -> None:
+    lone = Lone(off=off)
+    lone.elect()
+    for round_, copies in (0, 1), (0, 1), (1, 2):
+        lone.acknowledge(2, 1, success=False, reset=True, round=round_)
+        assert sum(bool(message["entries"]) for message in lone.sent("append_entries", to=2)) == copies
 
 
 @pytest.mark.parametrize(("rule", "schedule"), SCHEDULES, ids=lambda value: getattr(value, "__name__", value))
