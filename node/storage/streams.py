@@ -100,6 +100,7 @@ class Streams:
         async with places.made(self._pools.driver(pool)) as place:
             paths = await place.copy(volumes_of(name, snapshots), still)
             for path in paths if description else ():
+                await quotas.limit(path, 0)  # A copy has the limit of its origin, which may be full.
                 await _describe(path, description)
             layout = await place.split(paths, can_be_listed)
             found = await trio.to_thread.run_sync(places.seal, paths, (), layout)

@@ -117,6 +117,20 @@ def test_the_size_that_a_profile_gives_is_in_force_in_what_is_there(pool: Daemon
     pool.delete("/1.0/profiles/sized")
 
 
+def test_a_container_that_is_full_is_exported_as_streams(pool: Daemon, tmp_path: Path) -> None:
+    path, large = "/1.0/containers/{}/files?path=/root/large", os.urandom(8 << 20)
+    pool.lxc("init", "busybox", "c1", "--storage", "fast")
+    pool.ask("POST", path.format("c1"), large)
+    pool.lxc("config", "device", "set", "c1", "root", "size", "8MiB")
+    pool.lxc("snapshot", "c1", "full")
+    pool.lxc("export", "c1", f"{tmp_path}/backup", "--optimized-storage")
+    pool.lxc("import", f"{tmp_path}/backup", "c2")
+    for name in ("c1", "c2"):
+        assert pool.request("GET", path.format(name))[2] == large
+        with pytest.raises(ApiError, match="Disk quota exceeded"):
+            pool.ask("POST", path.format(name) + "r", large)
+
+
 def test_a_volume_takes_no_more_than_its_size(pool: Daemon) -> None:
     volume = f"{POOL}/volumes/custom/data"
     pool.post(f"{POOL}/volumes/custom", {"name": "data", "config": {"size": "10MiB"}})
