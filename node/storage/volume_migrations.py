@@ -77,11 +77,12 @@ class VolumeMigrations:
                 "The other server cannot say which files were deleted: copy the volume alone, to a new name"
             )
         if old is None:
-            fill = partial(_fill, sink, interruptible, target.volume, None)
+            sizes = {one.name: one.config.get("size", "") for one in snapshots}
+            fill = partial(_fill, sink, interruptible, target.volume, None, sizes)
             await self._copies.make(target, Content(snapshots, fill))
             return
         async with self._snapshots.held(old, "refresh") as (_driver, volume):
-            fill = partial(_fill, sink, interruptible, target.volume, on_host(volume))
+            fill = partial(_fill, sink, interruptible, target.volume, on_host(volume), {})
             has_dates = all(one.created_at for one in header.snapshots)  # LXD 5.0 tells none.
             await self._copies.refresh(old, target, Content(snapshots, fill, has_dates))
 
@@ -91,14 +92,19 @@ async def _fill(
     interruptible: Interruptible,
     asked: Volume,
     old: HostVolume | None,
+    sizes: Mapping[str, str],
     driver: Driver,
     snapshots: Mapping[str, HostVolume],
     volume: HostVolume,
 ) -> None:
     """See `Content`. `asked`: the volume as the request has it. `old`: the one that is refreshed, whose files need
-    not come again."""
+    not come again. `sizes`: by name, those of the snapshots that need not fit into the size of now."""
+    size = volume.config.get("size", "")
+    is_limited = driver.capabilities.subvolumes and not asked.is_block
 
-    async def take(label: str) -> None:
+    async def take(label: str, most: str) -> None:
+        if is_limited and size and sizes:
+            await _leave_room(driver, volume, parse_size(most))
         async with driver.mounted(volume) as path:
             await tree.prepare_refill(path)
             with interruptible():
@@ -113,12 +119,18 @@ async def _fill(
     async with Undo() as undo:
         await (driver.copy_volume(old, volume) if old else driver.create_volume(volume))
         undo.add(f"delete {volume}", driver.delete_volume, volume)
-        if driver.capabilities.subvolumes and not asked.is_block:
-            await driver.set_quota(volume, _ROOM * parse_size(volume.config.get("size", "")))
+        if is_limited:
+            await driver.set_quota(volume, _ROOM * parse_size(size))
         for own, snapshot in snapshots.items():
-            await take(f"{asked.name}/{own}")
+            await take(f"{asked.name}/{own}", sizes.get(own, size))
             await driver.copy_volume(volume, snapshot)
-        await take(asked.name)
+        await take(asked.name, size)
+
+
+async def _leave_room(driver: Driver, volume: HostVolume, size: int) -> None:
+    """Lets files of `size` bytes come, 0 for any, over those of the snapshot before, which may be far larger."""
+    used = await driver.usage(volume) or 0
+    await driver.set_quota(volume, size and max(_ROOM * size, used + size))
 
 
 def _known(target: Target, driver: str) -> Target:

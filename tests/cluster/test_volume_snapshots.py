@@ -327,3 +327,18 @@ def test_a_refresh_replaces_a_file_that_takes_most_of_a_volume(pool: Pool) -> No
     (pool.path() / "large").write_bytes(new := os.urandom(LARGE))
     pool.copy("v", "fast/w", "--volume-only", "--refresh", member=3)
     assert (pool.path("w", 3) / "large").read_bytes() == new
+
+
+@pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
+@pytest.mark.parametrize("before", ["", "100MiB"])
+def test_a_volume_goes_to_another_member_with_a_snapshot_of_when_it_was_larger(pool: Pool, before: str) -> None:
+    pool.do("set", "v", f"size={before}")
+    (pool.path() / "large").write_bytes(os.urandom(LARGE) * 4)
+    pool.keep("large")
+    (pool.path() / "large").unlink()
+    pool.become("small")
+    pool.do("set", "v", "size=6MiB")
+    pool.copy("v", "fast/w", member=3)
+    with pytest.raises(OSError, match="Disk quota exceeded"):
+        (pool.path("w", 3) / "more").write_bytes(os.urandom(LARGE))
+    assert pool.states("w", 3) == ["small", "older", "newer", "large"]
