@@ -263,7 +263,7 @@ class Transport:
                 said = str(theirs.get(key))[:100]
                 raise HelloRefused(f"the other end says {key} {said}, member {member} here has {value}")
         if theirs.get("to", own.member) != own.member:  # it will hang up, and must not take the place of the link
-            raise HelloRefused(f"the other end takes this one for member {theirs['to']}")
+            raise HelloRefused(f"the other end takes this one for member {theirs['to']!s:.100}")
         return frames, messages[1:]
 
     async def _run(self, link: _Link, member: int) -> None:
