@@ -253,7 +253,7 @@ class SimulatedWorker:
         self._dead = True
         if self._jobs and chance.random() < 0.7:
             disk.stop_in(self._jobs[0][0], chance.randint(0, 3))
-        self._jobs.clear()  # The power can fail on a member that is dead already.
+        self._jobs.clear()  # A member that heals still has the workers of its last life, and can be killed again.
 
 
 def believe(journal: Journal, off: Collection[str]) -> None:
