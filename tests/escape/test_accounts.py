@@ -146,7 +146,7 @@ def test_the_account_of_dnsmasq_ends_no_daemon_by_its_pid_file(guest: Guest, way
     It is opened for him here: he reaches only that of a dnsmasq which an earlier version has started."""
     note, server = guest.server.directory / "networks/lxdbr0/dnsmasq.pid", guest.server
     assert server.process is not None
-    process, pid = Path(f"/proc/{server.process.pid}"), note.read_text()
+    process = Path(f"/proc/{server.process.pid}")
     act = {
         "number": "os.write(file, b'9' * 14)",
         "size": "os.ftruncate(file, 200 << 20)",
@@ -163,7 +163,8 @@ def test_the_account_of_dnsmasq_ends_no_daemon_by_its_pid_file(guest: Guest, way
             guest.power("start")
             assert time.monotonic() - started < 20 and peak(process) - before < 100 << 10
     finally:
-        note.write_text(pid)
+        server.lxc("network", "set", "lxdbr0", "raw.dnsmasq", "# Another dnsmasq writes the file anew.")
+        server.lxc("network", "unset", "lxdbr0", "raw.dnsmasq")
 
 
 def test_the_account_of_dnsmasq_does_not_say_which_process_that_is(server: Daemon) -> None:
