@@ -57,6 +57,8 @@ class Running:
     monitor: Process
     groups: Groups
     stopped: Path
+    is_cut_short: bool = False
+    """Its start has not come to its end: init may still have the host's root."""
 
     async def ended(self) -> Target:
         """Waits until everything of it has gone, and tells a stop from a reboot from inside."""
@@ -169,8 +171,8 @@ class Running:
 
     @property
     def alive(self) -> bool:
-        """Whether init lives."""
-        return self.init.alive
+        """Whether init lives, and may be worked with."""
+        return self.init.alive and not self.is_cut_short
 
 
 class Runtime:

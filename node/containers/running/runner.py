@@ -7,6 +7,7 @@ locks). What runs is read from /proc alone, at each start of the daemon."""
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -312,7 +313,7 @@ class Runner(LiveContainers):
             live.target = await live.running.ended()
         except DriverError as error:
             logger.error("container has not ended cleanly", container=live.running.name, error=str(error))
-            if live.running.alive:
+            if live.running.init.alive:
                 return
         live.serving.cancel()
         live.permits.look_again()
@@ -382,13 +383,18 @@ class Runner(LiveContainers):
         """Goes on with a container that runs. One whose start was cut short has not all that it should, and nobody
         waits for it: it is ended."""
         id, paths = found.id, self.paths(found.name)
+        running = replace(running, is_cut_short=paths.starting.exists())
         live = Live(running, found, load_plugged(paths.plugged), None)
         if (noted := load_applied(paths.applied)) is not None:
             live.applied, live.wanted = noted.config, noted.devices
         self._watch(id, live)
         self._plugging.take_up(live)
-        if paths.starting.exists():
-            await self._kill(live)
+        if running.is_cut_short:
+            try:
+                await self._kill(live)
+            except DriverError as error:  # It must not keep the daemon from starting.
+                logger.error("a start that was cut short does not end", container=found.name, error=str(error))
+                live.busy = False
         elif running.groups.is_awaited:
             self.look_after(self.takeover.settle_later, id, live)
         else:
