@@ -90,6 +90,12 @@ class Boot:
                 nursery.start_soon(_shut_down, running)
 
     async def _end(self, found: Expanded) -> None:
+        try:
+            await self._stop(found)
+        except DriverError as error:  # The others end all the same.
+            logger.error("container has not ended with the host", container=found.name, error=str(error))
+
+    async def _stop(self, found: Expanded) -> None:
         own = self._containers
         live = own.runner.live(found.id)
         if live is None:

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from lxdnode.drivers.runtime.process import Process
 from tests.escape.conftest import Guest
 from tests.harness.daemons import Daemon, within
 
@@ -39,3 +40,18 @@ def test_a_start_that_cannot_be_ended_lets_the_next_daemon_start(server: Daemon,
         assert server.lxc("file", "pull", "evil/own", "-").stdout == b"its own"
         assert server.lxc("delete", "evil", check=False).returncode
     within(20, "it starts again", lambda: not server.lxc("start", "evil", check=False).returncode)
+
+
+def test_the_others_end_with_the_host_all_the_same(server: Daemon, guest: Guest, fingerprint: str) -> None:
+    server.lxc("launch", fingerprint, "honest", "-c", "boot.stop.priority=-1", "-c", "boot.host_shutdown_timeout=1")
+    honest = Process.open(server.get("/1.0/containers/honest/state")["pid"])
+    server.patch(guest.url, {"config": {"boot.host_shutdown_timeout": "1"}})
+    guest.power("start")
+    with undying(guest):
+        server.signal(signal.SIGPWR)
+        assert server.process is not None and honest is not None
+        found = server.process.wait(50), honest.alive
+    server.start().wait_ready(20)
+    within(20, "it runs", lambda: server.get("/1.0/containers/honest")["status"] == "Running")
+    within(20, "it is deleted", lambda: not server.lxc("delete", "--force", "honest", check=False).returncode)
+    assert found == (0, False)
