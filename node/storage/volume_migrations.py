@@ -76,13 +76,15 @@ class VolumeMigrations:
             raise NodeError(
                 "The other server cannot say which files were deleted: copy the volume alone, to a new name"
             )
+        sizes = {one.name: one.config.get("size", "") for one in snapshots}
         if old is None:
-            sizes = {one.name: one.config.get("size", "") for one in snapshots}
             fill = partial(_fill, sink, interruptible, target.volume, None, sizes)
             await self._copies.make(target, Content(snapshots, fill))
             return
         async with self._snapshots.held(old, "refresh") as (_driver, volume):
-            fill = partial(_fill, sink, interruptible, target.volume, on_host(volume), {})
+            # The files of a larger source would come with its snapshots, and stay in a volume that is too small.
+            fits = 0 < parse_size(target.volume.config.get("size", "")) <= parse_size(volume.config.get("size", ""))
+            fill = partial(_fill, sink, interruptible, target.volume, on_host(volume), sizes if fits else {})
             has_dates = all(one.created_at for one in header.snapshots)  # LXD 5.0 tells none.
             await self._copies.refresh(old, target, Content(snapshots, fill, has_dates))
 

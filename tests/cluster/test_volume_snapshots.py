@@ -342,3 +342,22 @@ def test_a_volume_goes_to_another_member_with_a_snapshot_of_when_it_was_larger(p
     with pytest.raises(OSError, match="Disk quota exceeded"):
         (pool.path("w", 3) / "more").write_bytes(os.urandom(LARGE))
     assert pool.states("w", 3) == ["small", "older", "newer", "large"]
+
+
+@pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
+def test_a_refresh_brings_a_snapshot_of_when_the_volume_was_larger(pool: Pool) -> None:
+    pool.do("set", "v", "size=6MiB")
+    pool.copy("v", "fast/w", member=3)
+    pool.do("set", "v", "size=100MiB")
+    (pool.path() / "large").write_bytes(os.urandom(LARGE) * 4)
+    pool.keep("large")
+    with pytest.raises(AssertionError, match="Error transferring storage volume"):
+        pool.copy("v", "fast/w", "--refresh", member=3)
+    (pool.path() / "large").unlink()
+    pool.become("small")
+    pool.do("set", "v", "size=6MiB")
+    for _ in range(2):  # The second time, the copy has the files of the large snapshot.
+        pool.copy("v", "fast/w", "--refresh", member=3)
+        with pytest.raises(OSError, match="Disk quota exceeded"):
+            (pool.path("w", 3) / "more").write_bytes(os.urandom(LARGE))
+        assert pool.states("w", 3) == ["small", "older", "newer", "large"]
