@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from lxdnode.drivers.runtime.process import Process
+from lxdnode.drivers.runtime.process import Process, parent
 from tests.escape.conftest import Guest
 from tests.harness.daemons import Daemon, within
 
@@ -19,13 +19,13 @@ def undying(guest: Guest) -> Iterator[None]:
     """Its init waits for a process that nobody reaps. Unlike FUSE, that holds no lock of the host."""
     init = guest.server.get(f"{guest.url}/state")["pid"]
     command = ["nsenter", f"--target={init}", "--pid", "sh", "-c", "echo; exec sleep 200"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as parent:
-        assert parent.stdout is not None and parent.stdout.readline()
-        parent.send_signal(signal.SIGSTOP)
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as reaper:
+        assert reaper.stdout is not None and reaper.stdout.readline()
+        reaper.send_signal(signal.SIGSTOP)
         try:
             yield
         finally:
-            parent.kill()
+            reaper.kill()
 
 
 def test_a_start_that_cannot_be_ended_lets_the_next_daemon_start(server: Daemon, guest: Guest) -> None:
@@ -55,3 +55,14 @@ def test_the_others_end_with_the_host_all_the_same(server: Daemon, guest: Guest,
     within(20, "it runs", lambda: server.get("/1.0/containers/honest")["status"] == "Running")
     within(20, "it is deleted", lambda: not server.lxc("delete", "--force", "honest", check=False).returncode)
     assert found == (0, False)
+
+
+def test_one_that_ends_long_after_its_monitor_is_seen_to_end(server: Daemon, guest: Guest) -> None:
+    """Root inside has a stop by force kill the monitor, by making that the tracer of a thread of init."""
+    guest.power("start")
+    monitor = Process.open(parent(server.get(f"{guest.url}/state")["pid"]) or 0)
+    assert monitor is not None
+    with undying(guest):
+        monitor.signal(signal.SIGKILL)
+        within(50, "the kill has failed", lambda: "container has not ended cleanly" in server.output())
+    within(20, "it starts again", lambda: not server.lxc("start", "evil", check=False).returncode)
