@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+import structlog
 import trio
 
 from lxdnode.drivers.errors import DriverError
@@ -29,6 +30,7 @@ from lxdnode.drivers.runtime.spawning import Spawner
 from lxdnode.drivers.runtime.stage import staged
 from lxdnode.drivers.storage import tree
 
+logger = structlog.get_logger(__name__)
 Target = Literal["stop", "reboot"]
 _KILL_LIMIT, _KILL_PATIENCE = 30.0, 2.0
 _ASK_AGAIN = 2.0
@@ -65,7 +67,11 @@ class Running:
         await self.monitor.wait()
         alone = self.init.alive
         if alone:  # The monitor died before init: nobody looks after this container any more.
-            await self.kill()
+            try:
+                await self.kill()
+            except DriverError as error:
+                logger.error("container has not ended cleanly", container=self.name, error=str(error))
+                await self.init.wait()
         await trio.to_thread.run_sync(self.groups.remove, group_names(self.groups.name.removeprefix(PAYLOAD)))
         return "stop" if alone else await self._target()
 

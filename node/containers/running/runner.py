@@ -19,7 +19,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import idmap, modules, parcels
 from lxdnode.drivers.host.cgroup import detect
 from lxdnode.drivers.runtime.configure import Configuration
-from lxdnode.drivers.runtime.containers import Running, Runtime, Target
+from lxdnode.drivers.runtime.containers import Running, Runtime
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.runtime.spawning import open_spawner
 from lxdnode.drivers.storage.base import POOLS, STATE
@@ -310,7 +310,7 @@ class Runner(LiveContainers):
         """Waits for the end of a container, and sees to what follows unless an operation does."""
         asking.set("")  # Who has started it did not ask for its end.
         try:
-            live.target = await _outlast(live.running)
+            live.target = await live.running.ended()
         except DriverError as error:
             logger.error("container has not ended cleanly", container=live.running.name, error=str(error))
         live.serving.cancel()
@@ -397,18 +397,6 @@ class Runner(LiveContainers):
             self.look_after(self.takeover.settle_later, id, live)
         else:
             await self.takeover.settle(found, running)
-
-
-async def _outlast(running: Running) -> Target:
-    """As `Running.ended`, however long the kernel keeps an init that was killed."""
-    try:
-        return await running.ended()
-    except DriverError as error:
-        if not running.init.alive:
-            raise
-        logger.error("container has not ended cleanly", container=running.name, error=str(error))
-    await running.init.wait()
-    return await running.ended()
 
 
 def _has_state(rootfs: Path) -> bool:
