@@ -31,6 +31,8 @@ FEATURES = frozenset(_FEATURES)
 files are read, since their times do not tell whether they are the same."""
 VANISHED = 24
 """rsync's status, on both sides, when files went away while one read: the container runs."""
+_NOT_WRITTEN = 11
+"""Its status when a file cannot be written, as in a full volume."""
 
 
 class Duplex(Protocol):
@@ -104,7 +106,11 @@ async def _join(
         nursery.start_soon(_feed, connection.receive, to_rsync)
         while data := await from_rsync.receive_some(_BLOCK):
             await connection.send(bytes(data))
-        await connection.finish()
+        # The sender would fail at our end, and its words would take the place of the reason.
+        if from_rsync is process.stdout and await process.wait() == _NOT_WRITTEN:
+            nursery.cancel_scope.cancel()
+        else:
+            await connection.finish()
     await process.wait()
 
 

@@ -351,7 +351,7 @@ def test_a_refresh_brings_a_snapshot_of_when_the_volume_was_larger(pool: Pool) -
     pool.do("set", "v", "size=100MiB")
     (pool.path() / "large").write_bytes(os.urandom(LARGE) * 4)
     pool.keep("large")
-    with pytest.raises(AssertionError, match="Error transferring storage volume"):
+    with pytest.raises(AssertionError, match="Disk quota exceeded"):
         pool.copy("v", "fast/w", "--refresh", member=3)
     (pool.path() / "large").unlink()
     pool.become("small")
