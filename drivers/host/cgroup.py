@@ -204,8 +204,12 @@ class Groups:
         return "freezer" in self._paths
 
     def kill(self) -> None:
-        """Kills all processes of a frozen group of version 1, and thaws it and those below, itself last: until then
-        all stand still. Blocks for some ms."""
+        """Kills all processes. A group of version 1 has to be frozen. It is thawed with those below, itself last: until
+        then all stand still. Blocks for some ms."""
+        if not self.keep_frozen:
+            with suppress(DriverError):  # The group has gone meanwhile, or Linux is older than 5.14.
+                self.write([Setting("", "cgroup.kill", "1")])
+            return
         for group in upwards(self._paths["freezer"]):
             folder = Path(f"/proc/self/fd/{group.descriptor}")
             for pid in (folder / "cgroup.procs").read_text().split():

@@ -92,10 +92,8 @@ class Running:
         with trio.move_on_after(_KILL_LIMIT):
             with trio.move_on_after(_KILL_PATIENCE):
                 await self.init.wait()
-            if self.init.alive and self.groups.keep_frozen:  # Root inside has frozen some of it in a group of its own.
-                with contextlib.suppress(DriverError):
-                    await self._has_become(frozen=True)  # Else it would do so again.
-                await reach(self.name, self.groups.kill)
+            if self.init.alive:
+                await self._kill_others()
             await self._await_init()
             with trio.move_on_after(_KILL_PATIENCE):
                 await self.monitor.wait()
@@ -104,6 +102,13 @@ class Running:
             await self.monitor.wait()
             return
         raise DriverError(f"Container {self.name} cannot be killed: init {self.init.pid} has not ended in 30 seconds")
+
+    async def _kill_others(self) -> None:
+        """The kernel does so only when init has closed its files, which any of them can hold up."""
+        if self.groups.keep_frozen:  # Root inside may have frozen some of it in a group of its own.
+            with contextlib.suppress(DriverError):
+                await self._has_become(frozen=True)  # Else it would do so again.
+        await reach(self.name, self.groups.kill)
 
     async def _await_init(self) -> None:
         """Waits for an init that was killed. The monitor reaps nothing else of the container; the host's init does when

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.runtime.process import Process, parent
+from lxdnode.drivers.runtime.process import Process, families, parent
 from tests import harness
 from tests.cluster.conftest import host_of
 from tests.escape.conftest import Guest, Outside
@@ -124,6 +124,17 @@ def test_an_init_that_has_the_monitor_trace_it_can_be_stopped(guest: Guest, init
         within(10, "it is traced", (guest.rootfs / "done").exists)
         guest.server.lxc("stop", "--force", guest.name)
     start(guest)
+
+
+def test_no_process_outlives_a_stop_by_holding_up_the_end_of_init(guest: Guest, init: int) -> None:
+    """With version 2 of control groups all others ran on, in a container that the next daemon took for stopped."""
+    os.kill(init, signal.SIGTERM)
+    within(10, "it is held", (guest.rootfs / "done").exists)
+    [child] = families()[init]
+    with ended_afterwards(child):
+        stopped = guest.server.lxc("stop", "--force", guest.name, check=False, timeout=50)
+        start_next_daemon(guest)
+        assert (guest.server.get(guest.url)["status"], Process.open(child), stopped.returncode) == ("Stopped", None, 0)
 
 
 @pytest.mark.parametrize(("what", "status"), [("signal", 128 + signal.SIGTERM), ("thread", 0)])

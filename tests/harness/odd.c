@@ -1,15 +1,17 @@
 /* What root in a container can do with processes, and a shell cannot.
  *
  * As init it ends at SIGUSR2. At SIGUSR1 its first thread ends, and another one goes on. At SIGHUP it gets a twin, and
- * at SIGALRM a thread that its parent traces; then it makes /done.
+ * at SIGALRM a thread that its parent traces. At SIGTERM it gets a child that holds up its end. Then it makes /done.
  * As a command it leaves a process whose parent is its own parent, or does what its argument says, see `command`. */
 #define _GNU_SOURCE
+#include <fcntl.h>
 #include <linux/keyctl.h>
 #include <pthread.h>
 #include <sched.h>
 #include <signal.h>
 #include <string.h>
 #include <sys/ptrace.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -61,6 +63,18 @@ static void make_twin(void) {
     execl("/bin/sleep", "sleep", "1000", NULL);
 }
 
+/* Nobody can close a pipe while our child has it locked, who waits for room in a socket. */
+static int hold_up_end(void) {
+    int ends[2], pair[2];
+    if (pipe(ends) || socketpair(AF_UNIX, SOCK_STREAM, 0, pair) || write(ends[1], "x", 1) < 0)
+        return 1;
+    while (send(pair[0], "x", 1, MSG_DONTWAIT) > 0)
+        continue;
+    if (fork() == 0)
+        _exit(close(ends[1]) || splice(ends[0], NULL, pair[0], NULL, 1, 0));
+    return usleep(200000);
+}
+
 /* Writes the key "word" of its session, and leaves one of that name there. */
 static int swap_key(void) {
     char text[64];
@@ -88,6 +102,7 @@ int main(int count, char **words) {
     sigaddset(&wanted, SIGUSR2);
     sigaddset(&wanted, SIGHUP);
     sigaddset(&wanted, SIGALRM);
+    sigaddset(&wanted, SIGTERM);
     sigprocmask(SIG_BLOCK, &wanted, NULL);
     mkdir("/ready", 0755);
     int number;
@@ -98,6 +113,8 @@ int main(int count, char **words) {
         make_twin();
     if (number == SIGALRM)
         return leave_traced_thread() || mkdir("/done", 0755) || pause();
+    if (number == SIGTERM)
+        return hold_up_end() || leave_traced_thread() || mkdir("/done", 0755) || pause();
     pthread_t other;
     pthread_create(&other, NULL, stay, NULL);
     pthread_exit(NULL);
