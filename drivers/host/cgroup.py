@@ -205,11 +205,18 @@ class Groups:
 
     def kill(self) -> None:
         """Kills all processes. A group of version 1 has to be frozen. It is thawed with those below, itself last: until
-        then all stand still. Blocks for some ms."""
+        then all stand still. Blocks for some ms. DriverError."""
         if not self.keep_frozen:
             with suppress(DriverError):  # The group has gone meanwhile, or Linux is older than 5.14.
                 self.write([Setting("", "cgroup.kill", "1")])
             return
+        try:
+            self._kill_each()
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ENODEV):  # Else init has ended, and the groups have gone.
+                raise DriverError(f"The processes of {self.name} cannot be killed: {error.strerror}") from None
+
+    def _kill_each(self) -> None:
         for group in upwards(self._paths["freezer"]):
             folder = Path(f"/proc/self/fd/{group.descriptor}")
             for pid in (folder / "cgroup.procs").read_text().split():
