@@ -198,18 +198,11 @@ class Groups:
         else:
             self.write([Setting("", "cgroup.freeze", "1" if frozen else "0")])
 
-    @property
-    def keep_frozen(self) -> bool:
-        """Whether a frozen process does not die before it is thawed: so it is in version 1."""
-        return "freezer" in self._paths
-
     def kill(self) -> None:
-        """Kills all processes. A group of version 1 has to be frozen. It is thawed with those below, itself last: until
-        then all stand still. Blocks for some ms. DriverError."""
-        if not self.keep_frozen:
-            with suppress(DriverError):  # The group has gone meanwhile, or Linux is older than 5.14.
-                self.write([Setting("", "cgroup.kill", "1")])
-            return
+        """Kills all processes of a frozen group, and thaws it and those below, itself last: until then all stand still.
+        Blocks for some ms. DriverError."""
+        with suppress(DriverError):  # The group has gone meanwhile, or Linux is older than 5.14.
+            self.write([Setting("", "cgroup.kill", "1")])
         try:
             self._kill_each()
         except OSError as error:
@@ -217,12 +210,20 @@ class Groups:
                 raise DriverError(f"The processes of {self.name} cannot be killed: {error.strerror}") from None
 
     def _kill_each(self) -> None:
-        for group in upwards(self._paths["freezer"]):
+        """`cgroup.kill` misses a process whose first thread has ended, unless Linux has its commit da13e0e72a73."""
+        if "freezer" in self._paths:
+            top, members, state, thawed = self._paths["freezer"], "cgroup.procs", "freezer.state", "THAWED"
+        elif "" in self._paths:
+            top, members, state, thawed = self._paths[""], "cgroup.threads", "cgroup.freeze", "0"
+        else:
+            return
+        for group in upwards(top):
             folder = Path(f"/proc/self/fd/{group.descriptor}")
-            for pid in (folder / "cgroup.procs").read_text().split():
+            # 0 stands for one that has no number here, and would kill ourselves.
+            for pid in filter(None, map(int, (folder / members).read_text().split())):
                 with suppress(ProcessLookupError):
-                    os.kill(int(pid), signal.SIGKILL)
-            _write(folder / "freezer.state", "THAWED")
+                    os.kill(pid, signal.SIGKILL)
+            _write(folder / state, thawed)
 
     def remove(self, names: Iterable[str]) -> None:
         """Removes groups of this host, see the function `remove`."""

@@ -105,9 +105,8 @@ class Running:
 
     async def _kill_others(self) -> None:
         """The kernel does so only when init has closed its files, which any of them can hold up."""
-        if self.groups.keep_frozen:  # Root inside may have frozen some of it in a group of its own.
-            with contextlib.suppress(DriverError):
-                await self._has_become(frozen=True)  # Else it would do so again.
+        with contextlib.suppress(DriverError):
+            await self._has_become(frozen=True)  # Else they would fork, or freeze each other again.
         await reach(self.name, self.groups.kill)
 
     async def _await_init(self) -> None:
