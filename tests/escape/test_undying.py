@@ -15,9 +15,9 @@ pytestmark = pytest.mark.slow
 
 
 @contextmanager
-def undying(guest: Guest) -> Iterator[None]:
+def undying(server: Daemon, name: str) -> Iterator[None]:
     """Its init waits for a process that nobody reaps. Unlike FUSE, that holds no lock of the host."""
-    init = guest.server.get(f"{guest.url}/state")["pid"]
+    init = server.get(f"/1.0/containers/{name}/state")["pid"]
     command = ["nsenter", f"--target={init}", "--pid", "sh", "-c", "echo; exec sleep 200"]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as reaper:
         assert reaper.stdout is not None and reaper.stdout.readline()
@@ -28,17 +28,19 @@ def undying(guest: Guest) -> Iterator[None]:
             reaper.kill()
 
 
-def test_a_start_that_cannot_be_ended_lets_the_next_daemon_start(server: Daemon, guest: Guest) -> None:
+def test_starts_that_cannot_be_ended_let_the_next_daemon_start(server: Daemon, guest: Guest, fingerprint: str) -> None:
     """Root inside chooses when it reboots, and can draw that out."""
     guest.power("start")
-    starting = server.directory / "devices/evil/starting"
+    server.lxc("launch", fingerprint, "second")
     (guest.rootfs / "own").write_text("its own")
-    with undying(guest):
+    with undying(server, "evil"), undying(server, "second"):
         server.kill()
-        starting.touch()
+        for name in ("evil", "second"):
+            (server.directory / "devices" / name / "starting").touch()
         server.start().wait_ready(50)
         assert server.lxc("file", "pull", "evil/own", "-").stdout == b"its own"
         assert server.lxc("delete", "evil", check=False).returncode
+    within(20, "it is deleted", lambda: not server.lxc("delete", "--force", "second", check=False).returncode)
     within(20, "it starts again", lambda: not server.lxc("start", "evil", check=False).returncode)
 
 
@@ -47,7 +49,7 @@ def test_the_others_end_with_the_host_all_the_same(server: Daemon, guest: Guest,
     honest = Process.open(server.get("/1.0/containers/honest/state")["pid"])
     server.patch(guest.url, {"config": {"boot.host_shutdown_timeout": "1"}})
     guest.power("start")
-    with undying(guest):
+    with undying(server, "evil"):
         server.signal(signal.SIGPWR)
         assert server.process is not None and honest is not None
         found = server.process.wait(50), honest.alive
@@ -62,7 +64,7 @@ def test_one_that_ends_long_after_its_monitor_is_seen_to_end(server: Daemon, gue
     guest.power("start")
     monitor = Process.open(parent(server.get(f"{guest.url}/state")["pid"]) or 0)
     assert monitor is not None
-    with undying(guest):
+    with undying(server, "evil"):
         monitor.signal(signal.SIGKILL)
         within(50, "the kill has failed", lambda: "container has not ended cleanly" in server.output())
     within(20, "it starts again", lambda: not server.lxc("start", "evil", check=False).returncode)

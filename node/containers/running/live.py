@@ -214,6 +214,12 @@ class Live:
             with parcels.closing(self.listening):
                 await answer()
 
+    async def abort(self) -> None:
+        """Kills it, and waits until all of it has gone. Its end is not reported. DriverError."""
+        self.busy = True
+        await self.running.kill()
+        await self.ended.wait()
+
     @property
     def is_frozen(self) -> bool:
         """Whether somebody has frozen it. One that only stands still for a copy counts as running: who wants something

@@ -139,7 +139,7 @@ class Runner(LiveContainers):
                     raise
             live = Live(running, found, plugged, listening)
             live.pausing = held
-            undo.add(f"kill {found.name}", self._kill, live)
+            undo.add(f"kill {found.name}", live.abort)
             self._watch(id, live)
             async with live.lock:  # A change would find no process of a proxy to end yet.
                 await self._plugging.complete(found, live)
@@ -200,12 +200,6 @@ class Runner(LiveContainers):
         undo.add(f"unload the AppArmor profile of {found.name}", self.apparmor.unload, found.name)
         await self.apparmor.load(starting.confinement(found.name, found.config))
         return configuration, plugged
-
-    async def _kill(self, live: Live) -> None:
-        """Ends a container whose start did not end well."""
-        live.busy = True
-        await live.running.kill()
-        await live.ended.wait()
 
     async def _fill_in(self, id: str) -> None:
         """Gives a container what it lacks for a start. One that lacks nothing starts without a quorum."""
@@ -334,8 +328,9 @@ class Runner(LiveContainers):
         """Takes up what runs already, and reports what started or stopped while no daemon looked."""
         running_now = await self.runtime.hold_all(lambda name: self.paths(name).stopped)
         view = self._node.store.view()
-        for found, running in self.takeover.known(view, running_now):
-            await self._take_up(found, running)
+        async with trio.open_nursery() as nursery:  # Each can have us wait for half a minute.
+            for found, running in self.takeover.known(view, running_now):
+                nursery.start_soon(self._take_up, found, running)
         begun = await trio.to_thread.run_sync(self._plugging.clean_all, running_now)
         await self.takeover.clear_stopped(view, begun)
 
@@ -358,7 +353,7 @@ class Runner(LiveContainers):
         """Ends what runs here of a container that is another member's, by the name that it had here, if anything does.
         It is not reported."""
         if live := next((live for live in self._live.values() if live.running.name == name), None):
-            await self._kill(live)
+            await live.abort()
         elif running := await self._running(name):  # A daemon of before has left it.
             await running.kill()
             await running.ended()
@@ -389,7 +384,7 @@ class Runner(LiveContainers):
         self._plugging.take_up(live)
         if running.is_cut_short:
             try:
-                await self._kill(live)
+                await live.abort()
             except DriverError as error:  # It must not keep the daemon from starting.
                 logger.error("a start that was cut short does not end", container=found.name, error=str(error))
                 live.busy = False
