@@ -111,7 +111,7 @@ class State(msgspec.Struct, frozen=True):
             table: Map({name: group for name, group in groups.items() if group.documents or group.revision >= before})
             for table, groups in self.tables.items()
         }
-        return replace(self, tables=Map(tables))
+        return replace(self, tables=Map({table: groups for table, groups in tables.items() if groups}))
 
     def digest(self) -> str:
         """A sha256 over everything that a later transaction could depend on: equal on all members at one index."""

@@ -142,7 +142,9 @@ def test_empty_groups_are_forgotten_when_nobody_can_expect_them() -> None:
     state = apply(State(), 1, [_change(Put("t", "g", "n", b"1"))]).state
     state = apply(state, 2, [_change(Delete("t", "g", "n"))]).state
     assert apply(state, ANSWERS_KEPT, []).state.group_revision("t", "g") == 2
-    assert apply(state, 2 * ANSWERS_KEPT, []).state.group_revision("t", "g") == 0
+    swept = apply(state, 2 * ANSWERS_KEPT, []).state
+    assert swept.group_revision("t", "g") == 0
+    assert swept.digest() == State(index=swept.index).digest(), "a snapshot knows no empty table"
 
 
 def test_a_committed_transaction_raises_the_level() -> None:
