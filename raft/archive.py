@@ -286,7 +286,9 @@ class Archive:
         much = self._bytes >= CHUNK_BYTES and self.failure is None
         if self._bytes > BACKLOG_BYTES:
             self._forget()
-        elif not self._busy and (self._wanted or much or now >= self.due):
+        elif self._busy:
+            self.due = float("inf")  # the end of the job brings the next step
+        elif self._wanted or much or now >= self.due:
             self.write(sync=False)
 
     def write(self, *, sync: bool, then: Callable[[], None] | None = None) -> None:

@@ -200,6 +200,7 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
         led = self.is_leader
         if not led:
             self._flight.clear()  # those entries may be cut, and then no answer ever lands them
+            self.behind.clear()
         self.doTick(0)
         if led and not self.is_leader:
             self.postpone_election(now)  # else its deadline is from long ago and it campaigns at once

@@ -253,3 +253,15 @@ def test_a_part_of_a_chunk_can_be_asked_for() -> None:
     (clipped,) = archive.clip(chunks, 4, 10)
     assert (clipped.after, clipped.index, [one.index for one in clipped.entries]) == (4, 10, [9])
     assert list(archive.decode(archive.encode(clipped) + b"torn")) == [clipped]
+
+
+def test_a_disk_that_hangs_does_not_keep_the_loop_awake() -> None:
+    lone = _alone()
+    lone.snapshots.held = True
+    for value in "ab":
+        _set(lone, value)
+        lone.wait(2 * archive.CHUNK_SECONDS)
+    assert lone.driver.archive.due > lone.now
+    lone.snapshots.held = False
+    lone.wait(2 * archive.CHUNK_SECONDS)
+    assert [value for _, value, _ in _told(lone)] == [b"a", b"b"]
