@@ -18,13 +18,13 @@ from lxdnode.drivers.storage import block, keys
 from lxdnode.drivers.storage.base import Driver
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.durable import Notes, left_work
-from lxdnode.node.errors import NodeError, NotFound
+from lxdnode.node.errors import NodeError, NotFound, TooLarge
 from lxdnode.node.node import Node
 from lxdnode.node.storage import snapshot_rules, volume_rules
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import POOLS, VOLUME_SNAPSHOTS, Volume, VolumeSnapshot, on_host, snapshot_on_host
 from lxdnode.node.storage.sizes import apply_size
-from lxdnode.node.store.documents import Draft
+from lxdnode.node.store.documents import Draft, View
 from lxdnode.raft.log import Log
 
 SHIFTS, _RESTORES = "volumes", "volume-restores"
@@ -132,6 +132,11 @@ class VolumeSnapshots:
             raise NodeError(f"The files of the snapshot have gone from {driver.place(files)}")
         self._node.store.check_quorum()
         check_idle(id)
+        try:
+            self._node.store.rehearse(partial(_note_restored, id=id, restore=restore, disk=0))
+        except TooLarge as error:
+            advice = "delete the snapshots that the source lacks" if restore.lost else "shorten keys and descriptions"
+            raise TooLarge(f"{error}: {advice} first") from None
         self._node.notes.put(_RESTORES, id, restore)
         await self._finish_restore(id, author)
 
@@ -148,9 +153,7 @@ class VolumeSnapshots:
 
     async def _restore(self, id: str, restore: Restore, author: str) -> None:
         driver, volume = self._find(id)
-        snapshot = self._node.store.view().get(VOLUME_SNAPSHOTS, restore.snapshot, id)
-        if snapshot is None:
-            raise NotFound(f"The snapshot that volume '{volume.name}' was to get has gone")
+        _restored(self._node.store.view(), id, restore)  # For its refusal.
         try:
             await driver.restore_volume(snapshot_on_host(restore.snapshot), on_host(volume))
         except DriverError as error:
@@ -160,13 +163,7 @@ class VolumeSnapshots:
             ) from error
         self._node.notes.delete(SHIFTS, id, durably=True)
         disk = await block.measure(driver.path(on_host(volume))) if volume.is_block else 0
-
-        def write(draft: Draft) -> None:
-            snapshot_rules.note_restored(draft, id, snapshot, disk)
-            snapshot_rules.change(draft, id, restore.gained, phase="created")
-            left = [one for one in restore.lost if draft.get(VOLUME_SNAPSHOTS, one, id)]
-            snapshot_rules.change(draft, id, left, phase="deleting")
-
+        write = partial(_note_restored, id=id, restore=restore, disk=disk)
         await self._write(author, f"restore volume {volume.name}", write)
         await apply_size(driver, volume)
 
@@ -231,6 +228,20 @@ class VolumeSnapshots:
 
     async def _write(self, author: str, request: str, rule: Callable[[Draft], None], undo: Undo | None = None) -> None:
         await self._node.store.transact(rule, author=author, request=request, undo=undo)
+
+
+def _restored(view: View, id: str, restore: Restore) -> VolumeSnapshot:
+    """The snapshot whose files a volume gets. NotFound."""
+    if (snapshot := view.get(VOLUME_SNAPSHOTS, restore.snapshot, id)) is None:
+        raise NotFound(f"The snapshot that volume '{volume_rules.locate(view, id)[1].name}' was to get has gone")
+    return snapshot
+
+
+def _note_restored(draft: Draft, id: str, restore: Restore, disk: int) -> None:
+    snapshot_rules.note_restored(draft, id, _restored(draft, id, restore), disk)
+    snapshot_rules.change(draft, id, restore.gained, phase="created")
+    left = [one for one in restore.lost if draft.get(VOLUME_SNAPSHOTS, one, id)]
+    snapshot_rules.change(draft, id, left, phase="deleting")
 
 
 def _snapshot_of(volume: Volume, name: str, expires_at: float | None) -> VolumeSnapshot:

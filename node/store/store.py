@@ -30,11 +30,23 @@ from lxdnode.raft.errors import (
 from lxdnode.raft.errors import TooLarge as LogTooLarge
 from lxdnode.raft.log import Log
 from lxdnode.raft.state import State
-from lxdnode.raft.transaction import Committed, Conflict, Expired, Outcome, Transaction, born_of, new_id
+from lxdnode.raft.transaction import (
+    TRANSACTION_LIMIT,
+    Committed,
+    Conflict,
+    Expired,
+    Outcome,
+    Transaction,
+    born_of,
+    encode,
+    new_id,
+)
 
 logger = structlog.get_logger(__name__)
 T = TypeVar("T")
 _Commit = Callable[[Transaction], Awaitable[object]]
+_SPARE = 4096
+"""Bytes of a change that are not known beforehand: who asks for what, its receipt, and numbers that grow."""
 _ATTEMPTS = 20
 _PAUSE = 0.1
 """Seconds that the pause after a conflict grows by: many who write the same must not meet again each time."""
@@ -127,6 +139,13 @@ class Store:
                     logger.warning("a change waits until it can be committed", request=request, why=str(error))
                 said = str(error)
             await trio.sleep(_AGAIN)
+
+    def rehearse(self, rule: Callable[[Draft], object]) -> None:
+        """Runs a rule for its refusals alone, before work on the host that cannot be undone. TooLarge as well."""
+        rule(draft := Draft(self.log.state))
+        size, most = len(encode(draft.transaction("", "", self.member))), TRANSACTION_LIMIT - _SPARE
+        if size > most:
+            raise TooLarge(f"the change is too large: {size} bytes, at most {most} can be stored at once")
 
     async def _transact(
         self, rule: Callable[[Draft], T], author: str, request: str, transaction: str | None, commit: _Commit

@@ -72,3 +72,17 @@ def test_a_refresh_brings_no_id_map_that_fills_a_change(server: Daemon) -> None:
     arrive(server, SIZE)
     with pytest.raises(AssertionError, match="Invalid id map"):
         arrive(server, SIZE, keys={"volatile.idmap.last": f"[{' ' * 523_000}]"})
+
+
+def test_a_refresh_that_no_change_can_hold_leaves_the_volume_as_it_was(server: Daemon) -> None:
+    """That showed when the files were replaced. The restore never ended, and nothing could use the volume."""
+    first, second = (Snapshot(name, description="x" * 300_000) for name in ("first", "second"))
+    arrive(server, SIZE, [first])
+    disk = server.directory / "storage-pools/default/custom/default_disk/root.img"
+    disk.write_bytes(b"o" * SIZE)
+    with pytest.raises(AssertionError, match="too large"):
+        arrive(server, SIZE, [second])
+    server.post(f"{DISK}/snapshots", {"name": "own"})
+    assert disk.read_bytes() == b"o" * SIZE
+    server.delete(f"{DISK}/snapshots/first")
+    arrive(server, SIZE, [second])
