@@ -108,3 +108,16 @@ def test_a_backup_brings_no_endless_list_of_processors(server: Daemon, parts: in
     """The longer one held the daemon for seconds. The shorter one was kept, and read at each start of any container."""
     with pytest.raises(ApiError, match="A CPU limit lists at most 1024 processors or ranges"):
         server.ask("POST", URL, empty_backup("greedy", {"limits.cpu": ",".join("1" * parts)}, []), HEADERS)
+
+
+def test_a_restore_that_no_change_can_hold_leaves_the_files(server: Daemon) -> None:
+    """The container had the files of the snapshot then, with the rights and the id map of before."""
+    nics = {f"n{number}": {"type": "nic", "nictype": "p2p"} for number in range(60)}
+    snapshot = {"name": "old", "profiles": ["default"], "devices": nics, "description": "x" * 515_000}
+    server.ask("POST", URL, empty_backup("mixed", {}, [snapshot]), HEADERS)
+    guest = Guest(server, "mixed")
+    (guest.rootfs / "own").touch()
+    with pytest.raises(ApiError, match="too large"):
+        server.put(guest.url, {"restore": "old"})
+    assert (guest.rootfs / "own").exists()
+    server.delete(guest.url)

@@ -136,7 +136,7 @@ class Snapshots:
                 raise NodeError(_NO_STATE)
             if stateful:
                 checkpoints.require("Failed to restore container state.")
-            rules.restore_snapshot(Draft(self._node.log.state), container, id, self._containers.host)
+            self._node.store.rehearse(lambda draft: rules.restore_snapshot(draft, container, id, self._containers.host))
             self._lost_by(container, owner, id)  # For its refusal.
             self._node.store.check_quorum()
             await self._containers.data.finish_snapshot_rename(id)
