@@ -35,7 +35,7 @@ class Renames:
         """Gives a stopped container another name, its volume and logs along."""
         if self._runner.live(found.id) is not None:  # The report of its start may still wait.
             raise NodeError(rules.NO_RENAME)
-        rules.rename(Draft(self._node.log.state), found.id, new)  # For its refusals, before the volume is touched.
+        self._node.store.rehearse(lambda draft: rules.rename(draft, found.id, new))
         for snapshot in list(self._node.store.view().documents(SNAPSHOTS.name, found.id)):
             await self._data.finish_snapshot_rename(snapshot)  # Else its volume would stay behind.
         self._begun.add(found.id)

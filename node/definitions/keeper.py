@@ -155,10 +155,6 @@ class Keeper(ABC, Generic[D]):
         record = self._node.store.view().get(self._noun.table, id)
         return record.name if record else id
 
-    def _dry_run(self, rule: Callable[[Draft], object]) -> None:
-        """Runs a rule on the newest snapshot for its refusals alone, before the host is touched."""
-        rule(Draft(self._node.log.state))
-
     # What requests wait for.
 
     async def await_created(self, id: str) -> None:

@@ -171,7 +171,7 @@ class Networks(Keeper[Network]):
         old = self._bridge(record)
         renamed = self._bridge(msgspec.structs.replace(record, name=new))
         async with self._node.locks.hold(f"network:{id}", "rename"), Undo() as undo:
-            self._dry_run(lambda draft: rules.rename(draft, name, new))
+            self._node.store.rehearse(lambda draft: rules.rename(draft, name, new))
             undo.add(f"start network {name}", old.start)
             await old.stop()
             undo.add("move files back", _move, renamed, old)

@@ -22,7 +22,6 @@ from lxdnode.node.storage import rules, volume_rules
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import KIND, NOUN, POOLS, Pool
 from lxdnode.node.storage.volume_snapshots import check_owners, is_being_restored
-from lxdnode.node.store.documents import Draft
 
 logger = structlog.get_logger(__name__)
 _PLACE = "ceph.osd.pool_name"
@@ -55,7 +54,7 @@ class Shared:
         defined = view.get(POOLS, view.find(KIND, pool.name) or "")
         own = defined.part(me).config if defined else {}
         driver = find(pool.driver)(self._node.directory, pool.name, own | pool.config)
-        rules.begin(Draft(self._node.log.state), pool, me)  # For its refusals.
+        self._node.store.rehearse(lambda draft: rules.begin(draft, pool, me))
         async with Undo() as undo:
             config = await driver.create()
             undo.add(f"remove what {pool.name} stands on", self._remove_unknown, pool, config)

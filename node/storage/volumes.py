@@ -104,7 +104,9 @@ class Volumes:
         """NodeError when data that no document knows lie where a custom volume is to be. They would be removed with a
         volume that stays pending."""
         if fresh.kind == "custom" and await driver.has_volume(on_host(fresh)):
-            self._dry_run(lambda draft: volume_rules.reserve(draft, *draft.named(POOLS, driver.pool), fresh))
+            self._node.store.rehearse(
+                lambda draft: volume_rules.reserve(draft, *draft.named(POOLS, driver.pool), fresh)
+            )
             place = driver.place(on_host(fresh))
             raise NodeError(f'{place} exists already; it is not taken over as "{fresh.name}": see lxd-node adopt')
 
@@ -120,7 +122,7 @@ class Volumes:
 
         async with self._node.locks.hold(id, "change"), Undo() as undo:
             volume = volume_rules.get(self._node.store.view(), pool_id, id)
-            self._dry_run(replace)
+            self._node.store.rehearse(replace)
             changed = msgspec.structs.replace(volume, config=dict(content(volume)[1]))
             self._node.notes.put(_CHANGES, id, _Change())
             undo.add("remove the intent", self._node.notes.delete, _CHANGES, id)
@@ -160,7 +162,7 @@ class Volumes:
         def rename(draft: Draft) -> None:
             volume_rules.rename(draft, draft.named(POOLS, pool), id, name)
 
-        self._dry_run(rename)
+        self._node.store.rehearse(rename)
         async with Undo() as undo:
             self._node.notes.put(_RENAMES, id, _Rename((before.name, after.name)))
             undo.add("remove the intent", self._node.notes.delete, _RENAMES, id)
@@ -186,10 +188,6 @@ class Volumes:
                     volume_names.release(draft, draft.named(POOLS, pool)[0], id)
 
         await self._write(f"member:{self._node.member}", "free a name", release)
-
-    def _dry_run(self, rule: Callable[[Draft], object]) -> None:
-        """Runs a rule on the newest snapshot for its refusals alone, before the host is touched."""
-        rule(Draft(self._node.log.state))
 
     async def exists(self, pool: str, fingerprint: str) -> bool:
         """Whether the volume of an image is there."""

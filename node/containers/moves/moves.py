@@ -23,7 +23,6 @@ from lxdnode.node.containers.snapshots import checkpoints
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.members.rules import name_of
 from lxdnode.node.storage.streams import Cargo
-from lxdnode.node.store.documents import Draft
 from lxdnode.node.wire.sockets import Socket
 from lxdnode.node.wire.waiting import unless
 
@@ -46,7 +45,7 @@ class Moves(Receiving):
             if live is not None and self.is_shared(id):
                 raise NodeError(move_rules.RUNNING)  # Its processes would hold on to the volume that the new one needs.
             asked = Handover(self._node.member, name, operation, live=live is not None)
-            move_rules.begin(Draft(self._node.log.state), id, name, operation, live=asked.live)  # For its refusals.
+            self._node.store.rehearse(lambda draft: move_rules.begin(draft, id, name, operation, live=asked.live))
             if live is not None:
                 await self._send_running(id, live, target, asked, author)
                 return

@@ -57,7 +57,7 @@ class Receiving(Endings):
         await self._node.until_ready()
         asked = Handover(self._get(id).member, self._get(id).name, operation)
         begin = partial(move_rules.begin, id=id, name=name, operation=operation, is_abandoned=True)
-        begin(Draft(self._node.log.state))  # For its refusals.
+        self._node.store.rehearse(begin)
         async with self._taking(id, "take"):
             await self._write(author, begin)
             await self._take_shared(id, asked)
@@ -86,7 +86,7 @@ class Receiving(Endings):
         self._containers.runner.maas.follow(expand(self._node.store.view(), id))
 
     async def _take_shared(self, id: str, request: Handover) -> None:
-        self._complete(Draft(self._node.log.state), id, request)  # For its refusals.
+        self._node.store.rehearse(lambda draft: self._complete(draft, id, request))
         await self._data.take(self._get(id), self._data.snapshots(id))
         with trio.CancelScope(shield=True):
             await self._take_over(id, request)
@@ -147,7 +147,7 @@ class Receiving(Endings):
         await self._check_free(pool, request.name, snapshots)
         if request.live:
             checkpoints.require("Unable to perform container live migration.")
-        self._complete(Draft(self._node.log.state), id, request)  # For its refusals.
+        self._node.store.rehearse(lambda draft: self._complete(draft, id, request))
 
     def _check_begun(self, id: str, request: Handover) -> None:
         """NodeError when the rest of what a daemon of before has fetched comes: a power cut may have taken of that what

@@ -51,7 +51,7 @@ class Snapshots:
             check_owners(self._node.notes, container)
             name = name or snapshot_rules.next_name(self._node.store.view(), container)
             owner = self._owner(container)
-            snapshot_rules.reserve(Draft(self._node.log.state), container, id, name)  # For its refusals.
+            self._node.store.rehearse(lambda draft: snapshot_rules.reserve(draft, container, id, name))
             await self._volumes.check_free(owner.pool, owner.name, name)
             request = f"snapshot {owner.name}/{name}"
             await self._node.store.transact(
@@ -94,7 +94,7 @@ class Snapshots:
         async with self._node.locks.hold(container, "rename a snapshot"), Undo() as undo:
             await self._containers.renames.take_back(container)
             owner, id = self._owner(container), self._find(container, name)
-            snapshot_rules.rename(Draft(self._node.log.state), container, id, new)  # For its refusals.
+            self._node.store.rehearse(lambda draft: snapshot_rules.rename(draft, container, id, new))
             await self._containers.data.finish_snapshot_rename(id)
             self._node.notes.put(SNAPSHOTS, id, SnapshotWork("rename", container, (name, new)))
             undo.add(f"name it {name} again", self._containers.data.finish_snapshot_rename, id)
