@@ -206,21 +206,23 @@ class VolumeSnapshots:
             with left_work(volume=id):
                 async with self._node.locks.hold(id, "clean up"):
                     await self._finish_restore(id, self._author)
-                    await self._write(self._author, "expire snapshots of a volume", partial(self._condemn, id=id))
+                    for one in _due(self._node.store.view(), id):  # Together they may be too large for a change.
+                        condemn = partial(self._condemn, id=id, snapshot=one)
+                        await self._write(self._author, "expire snapshot of a volume", condemn)
                     await self.tidy(id)
 
     def _with_work(self) -> list[str]:
         view = self._node.store.view()
         found = (pair for pool_id, _pool in view.all(POOLS) for pair in volume_rules.all_volumes(view, pool_id))
         mine = (id for id, volume in found if volume.member == self._node.member)
-        return [id for id in mine if any(_is_to_go(one) for _, one in view.all(VOLUME_SNAPSHOTS, id))]
+        return [id for id in mine if _due(view, id)]
 
-    def _condemn(self, draft: Draft, id: str) -> None:
+    def _condemn(self, draft: Draft, id: str, snapshot: str) -> None:
         """The log decides what goes: this member may not have heard of a new expiry, or of the volume's new member."""
         if volume_rules.locate(draft, id)[1].member != self._node.member:
             raise NotFound("The volume has left this member meanwhile")
-        due = [one for one, snapshot in draft.all(VOLUME_SNAPSHOTS, id) if _is_to_go(snapshot)]
-        snapshot_rules.change(draft, id, due, phase="deleting")
+        if (found := draft.get(VOLUME_SNAPSHOTS, snapshot, id)) and _is_to_go(found):
+            snapshot_rules.change(draft, id, [snapshot], phase="deleting")
 
     @property
     def _author(self) -> str:
@@ -256,6 +258,10 @@ def _snapshot_of(volume: Volume, name: str, expires_at: float | None) -> VolumeS
         created_at=now.timestamp(),
         expires_at=expires_at,
     )
+
+
+def _due(view: View, volume: str) -> list[str]:
+    return [id for id, snapshot in view.all(VOLUME_SNAPSHOTS, volume) if _is_to_go(snapshot)]
 
 
 def _is_to_go(snapshot: VolumeSnapshot) -> bool:

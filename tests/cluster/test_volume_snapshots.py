@@ -157,8 +157,10 @@ def test_snapshots_expire(pool: Pool) -> None:
     assert ends - made == timedelta(weeks=1, hours=2)
     pool.do("set", "v", "snapshots.expiry", "1S")
     pool.do("snapshot", "v", "ever", "--no-expiry")
+    long = {"description": "x" * 300_000}  # No change holds two of these.
+    pool.api.patch(f"{pool.url}/v", long)
     pool.do("snapshot", "v", "second")
-    pool.api.patch(f"{url}/older", {"expires_at": "2006-01-02T15:04:05Z"})
+    pool.api.patch(f"{url}/older", {"expires_at": "2006-01-02T15:04:05Z", **long})
     left = [f"{url}/{name}" for name in ("newer", "week", "ever")]
     within(unhurried(75), "two have expired", lambda: pool.api.get(url) == left)
 
