@@ -23,6 +23,7 @@ from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.idmap import of_container, to_host
 from lxdnode.drivers.host.parcels import Stream
+from lxdnode.drivers.runtime.reach import reach
 from lxdnode.node.containers.records import Config, expand
 from lxdnode.node.containers.running.live import TYPES, Live
 from lxdnode.node.errors import Invalid, NodeError
@@ -56,18 +57,26 @@ async def serve(node: Node, images: Images, id: str, live: Live) -> None:
     assert live.listening is not None
     listening = trio.socket.from_stdlib_socket(live.listening)
     for_root, for_others = trio.CapacityLimiter(MOST_CONNECTIONS), trio.CapacityLimiter(MOST_CONNECTIONS)
+    root: int | None = None
     async with trio.open_nursery() as nursery:
         while True:
+            if root is None:
+                root = await _root_of(id, live)
             accepted = await accept(listening)
-            try:
-                is_root = unix_peer(accepted).uid == to_host(of_container(live.running.init.pid), 0, 0)[0]
-            except (OSError, DriverError):
-                is_root = False  # Its init has just ended.
+            is_root = unix_peer(accepted).uid == root
             slots, stream = for_root if is_root else for_others, Stream(accepted)
             if not is_root and slots.available_tokens == 0:
                 stream.close()
                 continue
             await nursery.start(_Connection(node, images, id, live, stream, is_root).run, slots)
+
+
+async def _root_of(id: str, live: Live) -> int | None:
+    """The host's id of a container's root; None when its init does not tell, as one that has just ended."""
+    try:
+        return to_host(await reach(id, of_container, live.running.init.pid), 0, 0)[0]
+    except (OSError, DriverError):
+        return None
 
 
 class _Connection:

@@ -308,7 +308,7 @@ class Runtime:
 
     async def hold(self, name: str, pid: int, stopped: Path) -> Running | None:
         """The container whose init has the pid now; None when it has ended."""
-        init, number = Process.open(pid), parent(pid)
+        init, number = await trio.to_thread.run_sync(lambda: (Process.open(pid), parent(pid)), abandon_on_cancel=True)
         if init is None:
             return None
         monitor = Process.open(number) if number else None

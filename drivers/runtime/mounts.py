@@ -37,7 +37,7 @@ async def attach(spawner: Spawner, pid: int, mount: Mount) -> None:
     with _refused(mount), ExitStack() as opened:
         tree = await trio.to_thread.run_sync(_tree, mount, pid)
         opened.callback(os.close, tree)
-        if of_container(pid):
+        if await reach(pid, of_container, pid):
             tree = await _lock(spawner, tree, pid)
             opened.callback(os.close, tree)
         await reach(pid, _place, pid, tree, mount)

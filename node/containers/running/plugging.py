@@ -23,6 +23,7 @@ from lxdnode.drivers.host.idmap import IdMap, can_map, has_map, of_container
 from lxdnode.drivers.runtime import checkpoint, configure, mounts, stage
 from lxdnode.drivers.runtime.configure import Mount, Nic
 from lxdnode.drivers.runtime.containers import Runtime
+from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.containers.records import Expanded
 from lxdnode.node.containers.running.live import Live, Paths
@@ -87,13 +88,15 @@ class Plugging:
     async def bring(self, found: Expanded, live: Live) -> None:
         """Brings the devices of a running container to what its documents want. DriverError: what could not be done is
         as it was, and what was done before stays."""
-        wanted = {plug.name: plug for plug in self._plugs(found, has_map(live.running.init.pid))}
+        pid = live.running.init.pid
+        is_mapped = await reach(live.running.init, has_map, pid)  # Not in the threads that wait for its mounts.
+        wanted = {plug.name: plug for plug in self._plugs(found, is_mapped)}
         try:
             await self._unplug_others(found, live, {name: plug.entry for name, plug in wanted.items()})
             for name, plug in wanted.items():
                 if name not in live.plugged:
                     # The map that is in force, which an update may have changed for the next start.
-                    idmap = of_container(live.running.init.pid) if plug.path else ()
+                    idmap = await reach(pid, of_container, pid) if plug.path else ()
                     async with self._fitted(found.id, [plug.entry], idmap):
                         await self._plug(found, live, plug)
                 elif dict(plug.entry) != live.plugged[name].entry:
