@@ -67,6 +67,7 @@ class Election:
         if self._asked_by_leader:
             self._core.campaign()  # a heartbeat of the outgoing leader may have put it off
         if self._core.election_at() >= now:
+            self._backed_in = -1  # promises count at once or never: a leader was heard behind them
             return
         self._core.forget_leader()
         if not self.may_stand:

@@ -185,3 +185,16 @@ def test_who_has_lost_its_vote_needs_a_majority_of_the_others() -> None:
         assert not lone.driver.core.established
         lone.acknowledge(member, lone.driver.journal.last)
     assert lone.driver.core.established
+
+
+def test_promises_do_not_count_once_the_leader_is_heard_again() -> None:
+    """At its next timeout the member raised the term unasked, and so ended a lead that the others had."""
+    lone = Lone()
+    lone.append(2, lone.driver.journal.last, term=5)
+    while not lone.sent("prevote"):
+        lone.step(0.05)
+    lone.driver.inbox.append((3, {"type": "prevote_ok", "term": 5, "asked": 5}))
+    lone.append(2, lone.driver.journal.last)
+    assert lone.driver.core.term == 5
+    lone.wait(5)
+    assert not lone.sent("request_vote")
