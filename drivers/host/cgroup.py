@@ -7,8 +7,8 @@ import errno
 import os
 import signal
 import time
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -204,10 +204,10 @@ class Groups:
         with suppress(DriverError):  # The group has gone meanwhile, or Linux is older than 5.14.
             self.write([Setting("", "cgroup.kill", "1")])
         try:
-            self._kill_each()
+            with _unless_gone():
+                self._kill_each()
         except OSError as error:
-            if error.errno not in (errno.ENOENT, errno.ENODEV):  # Else init has ended, and the groups have gone.
-                raise DriverError(f"The processes of {self.name} cannot be killed: {error.strerror}") from None
+            raise DriverError(f"The processes of {self.name} cannot be killed: {error.strerror}") from None
 
     def _kill_each(self) -> None:
         """`cgroup.kill` misses a process whose first thread has ended, unless Linux has its commit da13e0e72a73."""
@@ -219,11 +219,12 @@ class Groups:
             return
         for group in upwards(top):
             folder = Path(f"/proc/self/fd/{group.descriptor}")
-            # 0 stands for one that has no number here, and would kill ourselves.
-            for pid in filter(None, map(int, (folder / members).read_text().split())):
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
-            _write(folder / state, thawed)
+            with _unless_gone():
+                # 0 stands for one that has no number here, and would kill ourselves.
+                for pid in filter(None, map(int, (folder / members).read_text().split())):
+                    with suppress(ProcessLookupError):
+                        os.kill(pid, signal.SIGKILL)
+                _write(folder / state, thawed)
 
     def remove(self, names: Iterable[str]) -> None:
         """Removes groups of this host, see the function `remove`."""
@@ -235,6 +236,16 @@ class Groups:
         if self._layout.version("freezer") == 1:
             return self.read("freezer", "freezer.state") == "FROZEN"
         return "frozen 1" in (self.read("", "cgroup.events") or "").splitlines()
+
+
+@contextmanager
+def _unless_gone() -> Iterator[None]:
+    """Ends a block whose group has gone. All go when init has ended, and root inside removes his own at any time."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENODEV):
+            raise
 
 
 def _write(path: Path, value: str) -> None:
