@@ -21,7 +21,7 @@ import trio
 
 from lxdnode.drivers.complaints import Complaints
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.runtime.process import Process, start_time, words
+from lxdnode.drivers.runtime.process import Process, pids, start_time, words
 
 T = TypeVar("T")
 _PATIENCE = 10.0
@@ -188,11 +188,10 @@ def end_orphans() -> None:
 
 
 def _orphans() -> Iterator[Process]:
-    for folder in Path("/proc").glob("[0-9]*"):
-        pid = int(folder.name)
+    for pid in pids():
         try:
             waits = _daemon_of(pid)
-            if waits is not None and not _lives(*waits):
+            if waits is not None and Process.find(*waits) is None:
                 process = Process.open(pid)
                 if process is not None and _daemon_of(pid) == waits:  # The number is still that process's.
                     yield process
@@ -203,9 +202,9 @@ def _orphans() -> Iterator[Process]:
 def _of_groups(groups: Collection[int]) -> list[Process]:
     """The processes of groups, which each tool has for itself."""
     found = []
-    for folder in Path("/proc").glob("[0-9]*"):
+    for pid in pids():
         with suppress(ProcessLookupError):
-            if os.getpgid(int(folder.name)) in groups and (process := Process.open(int(folder.name))) is not None:
+            if os.getpgid(pid) in groups and (process := Process.open(pid)) is not None:
                 found.append(process)
     return found
 
@@ -218,7 +217,3 @@ def _daemon_of(pid: int) -> tuple[int, int] | None:
             daemon, _, started = value.decode().partition(".")
             return int(daemon), int(started)
     return None
-
-
-def _lives(pid: int, started: int) -> bool:
-    return start_time(pid) == started

@@ -13,7 +13,8 @@ import msgspec
 from lxdnode.drivers.command import run
 from lxdnode.drivers.devices.forwarder import Forward
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.runtime.process import Process
+from lxdnode.drivers.runtime.process import Process, start_time
+from lxdnode.drivers.runtime.reach import reach
 
 _MODULE = "lxdnode.drivers.devices.forwarder"
 _START_LIMIT = 20.0
@@ -23,7 +24,10 @@ _STOP_LIMIT = 2000
 
 async def start(forward: Forward, init: Process) -> None:
     """Starts the process of a proxy of the container of an `init`; it outlives the daemon. DriverError."""
-    command = (sys.executable, "-P", "-m", _MODULE, str(init.pid), str(init.started))
+    started = await reach(init, start_time, init.pid)
+    if started is None or not init.alive:  # Afterwards, or that time could be another process's.
+        raise DriverError("the container has ended")
+    command = (sys.executable, "-P", "-m", _MODULE, str(init.pid), str(started))
     text = msgspec.json.encode(forward, enc_hook=str)  # Too long for an argument, when there are many ports.
     output = await run(*command, stdin=text, timeout=_START_LIMIT, is_service=True)
     answer = msgspec.json.decode(output)
@@ -37,7 +41,7 @@ def find(file: Path) -> Process | None:
         pid, _, started = file.read_text().partition(" ")
     except FileNotFoundError:
         return None
-    return Process.open(int(pid), int(started)) if started.isdigit() else None
+    return Process.find(int(pid), int(started)) if started.isdigit() else None
 
 
 def stop(file: Path) -> None:

@@ -129,7 +129,7 @@ def _note_session(directory: Path) -> int:
 def _all(session: int) -> list[int]:
     """The processes of a session. Blocks."""
     found = []
-    for pid in (int(folder.name) for folder in Path("/proc").glob("[0-9]*")):
+    for pid in process.pids():
         with suppress(OSError):
             if os.getsid(pid) == session:
                 found.append(pid)

@@ -24,7 +24,7 @@ from lxdnode.drivers.runtime import checkpoint, precopy
 from lxdnode.drivers.runtime.configure import PAYLOAD, Configuration, group_names, render
 from lxdnode.drivers.runtime.criu_images import Pages
 from lxdnode.drivers.runtime.options import Subject
-from lxdnode.drivers.runtime.process import Process, families, parent, waits_for_parent, words
+from lxdnode.drivers.runtime.process import Process, children, parent, pids, start_time, waits_for_parent, words
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.runtime.spawning import Spawner
 from lxdnode.drivers.runtime.stage import staged
@@ -59,6 +59,8 @@ class Running:
     monitor: Process
     groups: Groups
     stopped: Path
+    started: int
+    """The `start_time` of the monitor."""
     is_cut_short: bool = False
     """Its start has not come to its end: init may still have the host's root."""
 
@@ -78,7 +80,7 @@ class Running:
     async def _target(self) -> Target:
         with contextlib.suppress(FileNotFoundError):
             if (await trio.Path(self.stopped).read_text()).strip() == "reboot":
-                ran = time.clock_gettime(time.CLOCK_BOOTTIME) - self.init.started / os.sysconf("SC_CLK_TCK")
+                ran = time.clock_gettime(time.CLOCK_BOOTTIME) - self.started / os.sysconf("SC_CLK_TCK")
                 await trio.sleep(max(_PACE - ran, 0))
                 return "reboot"
         return "stop"
@@ -113,7 +115,7 @@ class Running:
         """Waits for an init that was killed. The monitor reaps nothing else of the container; the host's init does when
         the monitor has gone."""
         while self.init.alive:
-            if await trio.to_thread.run_sync(waits_for_parent, self.init.pid, self.monitor.pid):
+            if await reach(self.init, waits_for_parent, self.init.pid, self.monitor.pid):
                 self.monitor.signal(signal.SIGKILL)
             with trio.move_on_after(_KILL_PATIENCE):
                 await self.init.wait()
@@ -285,10 +287,10 @@ class Runtime:
 
         Init is the oldest child: root inside can give the monitor more (CLONE_PARENT), in namespaces of his choice."""
         prefix = f"[lxc monitor] {self.directory} "
-        for pid, children in families().items():
+        for pid in pids():
             with contextlib.suppress(OSError):
-                if (title := _title(pid)).startswith(prefix):
-                    yield title.removeprefix(prefix), children[0]
+                if (title := _title(pid)).startswith(prefix) and (below := children(pid)):
+                    yield title.removeprefix(prefix), below[0]
 
     async def hold_all(self, stopped: Callable[[str], Path]) -> dict[str, Running]:
         """All that run here, by name; `stopped` gives the file of each. Many at once: root inside can have us wait for
@@ -308,19 +310,20 @@ class Runtime:
 
     async def hold(self, name: str, pid: int, stopped: Path) -> Running | None:
         """The container whose init has the pid now; None when it has ended."""
-        init, number = await trio.to_thread.run_sync(lambda: (Process.open(pid), parent(pid)), abandon_on_cancel=True)
+        init, number = Process.open(pid), parent(pid)
         if init is None:
             return None
         monitor = Process.open(number) if number else None
         try:
             if monitor is None or not _is_monitor(monitor.pid, name):
                 return None
+            started = start_time(monitor.pid) or 0
             groups = await trio.to_thread.run_sync(Groups, self.layout, monitor.pid, PAYLOAD)
         except (FileNotFoundError, ProcessLookupError):
             return None  # It has ended meanwhile.
         with contextlib.suppress(DriverError):  # The host is slow, or root inside holds it up: it goes on alone.
             await reach(name, groups.remember)
-        return Running(name, init, monitor, groups, stopped) if groups.name or init.alive else None
+        return Running(name, init, monitor, groups, stopped, started) if groups.name or init.alive else None
 
 
 async def _comes_soon(event: trio.Event) -> bool:

@@ -8,11 +8,14 @@ import select
 import signal
 import struct
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
 import trio
+
+from lxdnode.drivers.errors import DriverError
 
 _AT_UID = 11
 _PIDFD_GETFD = 438
@@ -23,26 +26,29 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 @dataclass(frozen=True)
 class Process:
-    """`pid` and `started` (clock ticks since boot, /proc/PID/stat) name it for ever; `pidfd` holds it."""
+    """`pidfd` holds it, while `pid` may be another's once it has ended."""
 
     pid: int
-    started: int
     pidfd: int
 
     @classmethod
-    def open(cls, pid: int, started: int | None = None) -> "Process | None":
-        """Holds a process that runs now; None when it is gone, or is not the one that started then."""
+    def open(cls, pid: int) -> "Process | None":
+        """Holds a process that runs now; None when it is gone."""
         try:
-            pidfd = os.pidfd_open(pid)
-        except (ProcessLookupError, OSError):
-            return None
-        fields = stat(pid)
-        if fields is None:
-            os.close(pidfd)
+            found = cls(pid, os.pidfd_open(pid))
+        except OSError:
             return None
         # Not by its state in /proc: that is a zombie's once the first thread has ended, though others go on.
-        found = cls(pid, int(fields[19]), pidfd)
-        return found if found.alive and started in (None, found.started) else None
+        return found if found.alive else None
+
+    @classmethod
+    def find(cls, pid: int, started: int) -> "Process | None":
+        """Holds one of the host again, by its `start_time`; None when it is gone, or another has its number."""
+        found = cls.open(pid)
+        with suppress(FileNotFoundError, ProcessLookupError):
+            if found and _is_of_host(pid) and start_time(pid) == started:
+                return found
+        return None
 
     @property
     def alive(self) -> bool:
@@ -80,40 +86,43 @@ class Process:
         os.close(self.pidfd)
 
 
-def stat(pid: int) -> list[str] | None:
-    """The fields of /proc/PID/stat after the command, so that [1] is the parent; None when it is gone. The command is
-    any bytes that a process of a container likes."""
+def start_time(pid: int) -> int | None:
+    """Clock ticks since boot at which a process started; None when it is gone or dead. Blocks for as long as the
+    process stays in the middle of `execve`."""
     try:
         text = Path(f"/proc/{pid}/stat").read_bytes()
     except (FileNotFoundError, ProcessLookupError):
         return None
-    return text.rpartition(b")")[2].decode().split()
-
-
-def start_time(pid: int) -> int | None:
-    """Clock ticks since boot at which a process started; None when it is gone or dead."""
-    fields = stat(pid)
-    return None if fields is None or fields[0] in "ZX" else int(fields[19])
+    fields = text.rpartition(b")")[2].split()  # Its name is any bytes that it likes.
+    return None if fields[0] in b"ZX" else int(fields[19])
 
 
 def parent(pid: int) -> int | None:
     """The pid of a process's parent; None when it is gone."""
-    fields = stat(pid)
-    return None if fields is None else int(fields[1])
+    try:
+        return int(Path(f"/proc/{pid}/status").read_bytes().partition(b"\nPPid:")[2].split(maxsplit=1)[0])
+    except (FileNotFoundError, ProcessLookupError):
+        return None
 
 
-def families() -> dict[int, list[int]]:
-    """The children of each process of the host that has some, the oldest first. Blocks."""
-    pids = (int(path.name) for path in Path("/proc").glob("[0-9]*"))
-    found: dict[int, list[int]] = {}
-    for _, pid, above in sorted((int(fields[19]), pid, int(fields[1])) for pid in pids if (fields := stat(pid))):
-        found.setdefault(above, []).append(pid)
-    return found
+def pids() -> list[int]:
+    """Of all processes of the host. Blocks."""
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()]  # noqa: PTH208 - no object for each
+
+
+def children(pid: int) -> list[int]:
+    """Those of a process with one thread, the oldest first; none when it is gone. DriverError."""
+    try:
+        return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split()]
+    except (FileNotFoundError, ProcessLookupError):
+        if not Path("/proc/thread-self/children").exists():
+            raise DriverError("Containers cannot be found: use a kernel with CONFIG_PROC_CHILDREN") from None
+        return []
 
 
 def waits_for_parent(init: int, above: int) -> bool:
     """Whether all threads of an init are through, and it cannot end before its parent reaps something else: a second
-    child, or a thread that has made the parent its tracer. Blocks."""
+    child, or a thread that has made the parent its tracer. Blocks as `start_time` does."""
     try:
         threads = list(Path(f"/proc/{init}/task").iterdir())
         if any((thread / "ns/mnt").exists() for thread in threads):
@@ -121,7 +130,7 @@ def waits_for_parent(init: int, above: int) -> bool:
         is_traced = any(b"\nTracerPid:\t%d\n" % above in (thread / "status").read_bytes() for thread in threads)
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return False  # It has got further meanwhile.
-    return is_traced or len(families().get(above, ())) > 1
+    return is_traced or len(children(above)) > 1
 
 
 def words(pid: int, file: Literal["cmdline", "environ"], users: Collection[int] = (0,)) -> list[bytes]:
@@ -138,11 +147,16 @@ def words(pid: int, file: Literal["cmdline", "environ"], users: Collection[int] 
 
 def _is_of(pid: int, users: Collection[int]) -> bool:
     """Whether a process belongs to one of some users, and is in our own pid namespace."""
-    if Path(f"/proc/{pid}/ns/pid").stat().st_ino != Path("/proc/self/ns/pid").stat().st_ino:
+    if Path(f"/proc/{pid}").stat().st_uid not in users:  # Another's `status` can be long, by its groups.
         return False
     status = Path(f"/proc/{pid}/status").read_bytes()
     is_theirs = any(b"\nUid:\t%d\t%d\t%d\t%d\n" % (user, user, user, user) in status for user in users)
-    return is_theirs and _started_by(pid) in users
+    return is_theirs and _is_of_host(pid) and _started_by(pid) in users
+
+
+def _is_of_host(pid: int) -> bool:
+    """Whether a process is in our own pid namespace. Rejected: `ns/pid`, which blocks as `start_time` does."""
+    return b"\nNSpid:\t%d\n" % pid in Path(f"/proc/{pid}/status").read_bytes()
 
 
 def _started_by(pid: int) -> int | None:

@@ -14,7 +14,7 @@ from lxdnode.node.node import Node
 
 def open_root(node: Node, runner: Runner, id: str) -> Root:
     """The files of a container of this member: through its init, so that what it has mounted is seen, or its root file
-    system with the map that is on disk. Blocks for microseconds; close it."""
+    system with the map that is on disk. Blocks; close it."""
     live = runner.live(id)
     if live is not None and live.running.alive:
         pid = live.running.init.pid

@@ -17,7 +17,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.cgroup import Groups, Layout, Setting
 from lxdnode.drivers.runtime import reach
-from lxdnode.drivers.runtime.process import Process
+from lxdnode.drivers.runtime.process import Process, start_time
 
 from .conftest import RuntimeHost, left_groups, within
 
@@ -342,6 +342,6 @@ async def test_limits_are_in_force_from_the_start(runtime: RuntimeHost) -> None:
 
 
 async def test_a_pid_that_was_used_again_is_not_taken_for_the_old_process() -> None:
-    own = Process.open(os.getpid())
-    assert own is not None and own.alive
-    assert Process.open(os.getpid(), own.started + 1) is None
+    started = start_time(os.getpid())
+    assert started and Process.find(os.getpid(), started)
+    assert Process.find(os.getpid(), started + 1) is None

@@ -54,3 +54,12 @@ def test_the_daemon_goes_on_when_the_container_is_changed(guest: Guest, init: in
         guest.server.request("PUT", guest.url, changed)
         within(3, "its devices are next", lambda: "user.word" in applied.read_text())
         guest.server.lxc("query", "/1.0", timeout=3)
+
+
+def test_the_next_daemon_starts_and_can_end_it(guest: Guest, init: int) -> None:
+    """It looks for containers, and for tools of the one before, among all processes of the host."""
+    with halfway(guest, init):
+        start_next_daemon(guest)
+        assert "State:\tD" in Path(f"/proc/{init}/status").read_text(), "the daemon has waited for it"
+        assert guest.server.get(guest.url)["status"] == "Running"
+        guest.server.lxc("stop", "--force", guest.name, timeout=25)

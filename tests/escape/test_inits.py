@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.drivers.runtime.process import Process, families, parent
+from lxdnode.drivers.runtime.process import Process, children, parent
 from tests import harness
 from tests.cluster.conftest import host_of
 from tests.escape.conftest import Guest, Outside
@@ -130,7 +130,7 @@ def test_no_process_outlives_a_stop_by_holding_up_the_end_of_init(guest: Guest, 
     """With version 2 of control groups all others ran on, in a container that the next daemon took for stopped."""
     os.kill(init, signal.SIGTERM)
     within(10, "it is held", (guest.rootfs / "done").exists)
-    [child] = families()[init]
+    [child] = children(init)
     with ended_afterwards(child):
         stopped = guest.server.lxc("stop", "--force", guest.name, check=False, timeout=50)
         start_next_daemon(guest)

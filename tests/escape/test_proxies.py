@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trio
 
 from lxdnode.drivers.devices import forwarding
 from lxdnode.drivers.devices.forwarder import Forward
@@ -69,16 +70,23 @@ async def test_it_loads_no_module_of_the_container(box: Guest, tmp_path: Path) -
         forwarding.stop(tmp_path / "pid")
 
 
-async def test_it_enters_no_process_that_got_the_number_of_an_init(tmp_path: Path) -> None:
+async def test_it_enters_no_process_that_got_the_number_of_an_init(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Root inside can have its init end at once, and use up the numbers until one of the host gets it: the port of the
     container led to services that the host has for itself."""
     own = Process.open(os.getpid())
     assert own is not None
-    former = Process(own.pid, own.started - 1, os.dup(own.pidfd))
+    ended = await trio.lowlevel.open_process(["true"])
+    former = Process(own.pid, os.pidfd_open(ended.pid))
+    await ended.wait()
     listen, connect = Address("tcp", "127.0.0.1", 18080), Address("tcp", "127.0.0.1", 80)
     forward = Forward([listen], [connect], False, None, None, None, False, tmp_path / "pid")
     with pytest.raises(DriverError, match="the container has ended"):
         await forwarding.start(forward, former)
+    monkeypatch.setattr(forwarding, "start_time", lambda pid: 1)  # The number changes hands behind the daemon's look.
+    with pytest.raises(DriverError, match="the container has ended"):
+        await forwarding.start(forward, own)
     assert not forward.file.exists()
 
 

@@ -295,6 +295,8 @@ def processes_of(directory: Path) -> list[int]:
         if not entry.name.isdigit() or int(entry.name) == os.getpid():
             continue
         try:
+            if entry.stat().st_uid and f"\nNSpid:\t{entry.name}\n".encode() not in (entry / "status").read_bytes():
+                continue  # One of a container, which may have its memory locked.
             words = (entry / "cmdline").read_bytes() + b"\0" + (entry / "environ").read_bytes()
         except OSError:
             continue

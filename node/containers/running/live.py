@@ -10,6 +10,7 @@ import stat
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ from lxdnode.drivers.host.apparmor import AppArmor
 from lxdnode.drivers.host.syncing import sync_folder
 from lxdnode.drivers.runtime.configure import Nic
 from lxdnode.drivers.runtime.containers import Running, Target
-from lxdnode.drivers.runtime.reach import reach
+from lxdnode.drivers.runtime.reach import open_files, reach
 from lxdnode.node.containers import configuration
 from lxdnode.node.containers.records import FROZEN, RUNNING, STOPPED, Devices, Expanded, expand
 from lxdnode.node.containers.running.permits import Permits
@@ -198,10 +199,6 @@ class Live:
         self.ended = trio.Event()
         self.target: Target = "stop"
 
-        for part in (part for one in plugged.values() for part in one.parts):
-            if isinstance(part, Nic):
-                self.keep_network(part)
-
     async def serve(self, directory: Path, answer: Callable[[], Awaitable[None]]) -> None:
         """Has `answer` answer what comes by the socket in a directory, until the container ends."""
         with self.serving:
@@ -232,12 +229,16 @@ class Live:
         parts = [part for one in self.plugged.values() if one.entry for part in one.parts]
         return [part for part in parts if isinstance(part, Nic) and part.type == "veth" and part.link]
 
-    def keep_network(self, nic: Nic) -> None:
+    async def keep_network(self) -> None:
         """Holds the network namespace of a container that has an interface of the host itself: it would be lost with
         the namespace, or come back under the container's name for it."""
-        if nic.type == "phys" and self.network is None:
-            with suppress(FileNotFoundError):  # Init is ending, or its first thread has ended.
-                self.network = os.open(f"/proc/{self.running.init.pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+        init, parts = self.running.init, (part for one in self.plugged.values() for part in one.parts)
+        if self.network is None and any(isinstance(part, Nic) and part.type == "phys" for part in parts):
+            look = partial(os.open, f"/proc/{init.pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+            with suppress(FileNotFoundError, DriverError):  # Init is ending, or root inside keeps us from it.
+                self.network = await open_files(init, look, lambda one: [one])
+            if not init.alive:  # Its end may have been seen to already.
+                self.release_network()
 
     def release_network(self) -> None:
         """Lets the namespace go."""

@@ -63,6 +63,7 @@ class Plugging:
     async def complete(self, found: Expanded, live: Live) -> None:
         """Sets what LXC does not set at a start. DriverError; limits that cannot be set are no reason to stay down
         (LXD's way), while a change of them fails."""
+        await live.keep_network()
         for plug in self._plugs(found, False):
             if plug.name not in live.plugged:
                 continue  # It has just appeared on the host.
@@ -78,8 +79,9 @@ class Plugging:
             except DriverError as error:
                 logger.warning("limits not set", container=found.name, device=plug.name, error=str(error))
 
-    def take_up(self, live: Live) -> None:
+    async def take_up(self, live: Live) -> None:
         """Goes on looking after the devices of a container that an earlier daemon has started."""
+        await live.keep_network()
         for name, plugged in live.plugged.items():
             for part in plugged.parts:
                 if isinstance(part, Forward):
@@ -264,7 +266,7 @@ class Plugging:
                 await mounts.attach(self._runtime.spawner, pid, part)
             elif isinstance(part, Nic):
                 await trio.to_thread.run_sync(links.attach, part, pid)
-                live.keep_network(part)
+                await live.keep_network()
             elif isinstance(part, Forward):
                 await self._forward(live, name, part)
             else:

@@ -381,7 +381,7 @@ class Runner(LiveContainers):
         if (noted := load_applied(paths.applied)) is not None:
             live.applied, live.wanted = noted.config, noted.devices
         self._watch(id, live)
-        self._plugging.take_up(live)
+        await self._plugging.take_up(live)
         if running.is_cut_short:
             try:
                 await live.abort()
