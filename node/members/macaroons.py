@@ -15,7 +15,8 @@ from macaroonbakery import bakery, checkers, httpbakery
 logger = structlog.get_logger(__name__)
 
 _COOKIE = "auth"
-_OWN = re.compile(f"(?:^|; *)(macaroon-{_COOKIE}=[^;]*)")
+_OWN = re.compile(f'(?:^|; *)macaroon-{_COOKIE}="?([^;,"]*)')
+"""Rejected: Python's parser of cookies, which the library would use. It takes ten seconds for 16,000 equals signs."""
 _LONGEST = 16 * 2**10
 """Bytes of a login that are looked at: each caveat in them costs the loop some 50 us, also for strangers. Thousands of
 other cookies, or of logins, would cost it 30 ms: they are not looked at."""
@@ -43,11 +44,12 @@ def offer(
 def user(headers: Mapping[str, str], secret: str) -> str:
     """Who has logged in, as the identity server calls them; "" when nothing in a request's headers proves it."""
     cookie = _OWN.search(headers.get("cookie", ""))
-    shown = {"Cookie": cookie[1] if cookie else "", "Macaroons": headers.get("macaroons", "").partition(",")[0]}
-    if sum(map(len, shown.values())) > _LONGEST:
+    shown = ",".join((cookie[1] if cookie else "", headers.get("macaroons", "").partition(",")[0]))
+    if len(shown) > _LONGEST:
         return ""
     try:
-        return next((name for one in httpbakery.extract_macaroons(shown) if (name := _user(one, secret))), "")
+        logins = httpbakery.extract_macaroons({"Macaroons": shown})
+        return next((name for one in logins if (name := _user(one, secret))), "")
     except Exception as error:  # The library raises whatever its parsers do, and the text is a stranger's.
         logger.debug("what a client shows is no macaroon", error=repr(error))
         return ""

@@ -42,10 +42,19 @@ class Discharger(bakery.ThirdPartyCaveatChecker):
         return found
 
 
+def encoded(shown: list[Any]) -> str:
+    return b64encode(json.dumps([json.loads(one.serialize(JsonSerializer())) for one in shown]).encode()).decode()
+
+
 def user(shown: list[Any], secret: str = SECRET) -> str:
-    text = json.dumps([json.loads(one.serialize(JsonSerializer())) for one in shown])
-    cookie = b"other=1; macaroon-auth=" + b64encode(text.encode())
-    return macaroons.user(headers_of([(b"cookie", cookie)]), secret)
+    return macaroons.user({"cookie": f"other=1; macaroon-auth={encoded(shown)}"}, secret)
+
+
+def cost(header: tuple[bytes, bytes]) -> float:
+    """Seconds of the processor for a header that proves nothing."""
+    begun = time.process_time()
+    assert macaroons.user(headers_of([header]), SECRET) == ""
+    return time.process_time() - begun
 
 
 def declared(name: str) -> Any:
@@ -98,9 +107,18 @@ def test_discharges_that_double_cost_nothing() -> None:
 
 @pytest.mark.parametrize("header", [(b"cookie", b"a=b;" * 4000), (b"macaroons", b"W10=," * 3200)])
 def test_a_strangers_thousands_cost_nothing(header: tuple[bytes, bytes]) -> None:
-    def cost() -> float:
-        begun = time.process_time()
-        assert macaroons.user(headers_of([header]), SECRET) == ""
-        return time.process_time() - begun
+    assert min(cost(header) for _ in range(5)) < 0.003
 
-    assert min(cost() for _ in range(5)) < 0.003
+
+@pytest.mark.parametrize("value", ["=" * 16000 + "\\", " a=b" * 4000], ids=["signs", "blanks"])
+def test_a_cookie_that_is_hard_to_parse_costs_nothing(value: str) -> None:
+    """Python's parser had taken ten seconds for the first."""
+    assert any(cost((b"cookie", f"macaroon-auth={value}".encode())) < 0.003 for _ in range(3))
+
+
+@pytest.mark.parametrize("form", ["macaroon-auth={}", 'a=b; macaroon-auth="{}"; c=d'])
+def test_a_cookie_counts_with_or_without_quotes_and_beside_a_header(form: str) -> None:
+    good, ended = (encoded(Discharger(declared("alice")).log_in(seconds)) for seconds in (60, -1))
+    assert macaroons.user({"cookie": form.format(good), "macaroons": ended}, SECRET) == "alice"
+    assert macaroons.user({"cookie": form.format(ended), "macaroons": good}, SECRET) == "alice"
+    assert macaroons.user({"macaroons": good}, SECRET) == "alice"
