@@ -23,6 +23,7 @@ from lxdnode.drivers.host import detached
 from lxdnode.drivers.host.idmap import of_container, to_host
 from lxdnode.drivers.runtime.configure import Mount
 from lxdnode.drivers.runtime.files import Attributes, Root
+from lxdnode.drivers.runtime.process import Process
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.runtime.spawning import Spawner
 
@@ -31,16 +32,17 @@ _DETACH, _NO_FOLLOW = 2, 8
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-async def attach(spawner: Spawner, pid: int, mount: Mount) -> None:
-    """Mounts into the container of init `pid`; a mount point that is missing is made, or, for one that is `optional`,
+async def attach(spawner: Spawner, init: Process, mount: Mount) -> None:
+    """Mounts into the container of an `init`; a mount point that is missing is made, or, for one that is `optional`,
     nothing is mounted. DriverError."""
+    pid = init.pid
     with _refused(mount), ExitStack() as opened:
         tree = await trio.to_thread.run_sync(_tree, mount, pid)
         opened.callback(os.close, tree)
         if await reach(pid, of_container, pid):
             tree = await _lock(spawner, tree, pid)
             opened.callback(os.close, tree)
-        await reach(pid, _place, pid, tree, mount)
+        await reach(pid, _place, init, tree, mount)
 
 
 @contextmanager
@@ -59,16 +61,17 @@ async def _lock(spawner: Spawner, tree: int, pid: int) -> int:
     return locked
 
 
-def _place(pid: int, tree: int, mount: Mount) -> None:
+def _place(init: Process, tree: int, mount: Mount) -> None:
     own = os.dup(tree)  # Who called us may have lost patience, and closed it.
     try:
-        with Root(f"/proc/{pid}/root", of_container(pid)) as root:
+        with Root(f"/proc/{init.pid}/root", of_container(init.pid)) as root:
+            init.check()
             if "optional" not in mount.options:
                 _make_target(root, mount)
             elif not root.exists(mount.path):
                 return
             with root.at(mount.path) as target:
-                _inside(pid, lambda: _put(own, target, mount))
+                _inside(init, lambda: _put(own, target, mount))
     finally:
         os.close(own)
 
@@ -96,23 +99,25 @@ def hold(
             os.close(tree)
 
 
-async def detach(pid: int, mount: Mount) -> None:
+async def detach(init: Process, mount: Mount) -> None:
     """Takes a mount away, also while it is in use; nothing when it has gone already. DriverError."""
     try:
-        await reach(pid, _take, pid, mount)
-    except FileNotFoundError:
+        await reach(init.pid, _take, init, mount)
+    except (FileNotFoundError, ProcessLookupError):
         return
     except OSError as error:
         raise DriverError(f"{mount.path} cannot be unmounted: {error.strerror}") from None
 
 
-def _take(pid: int, mount: Mount) -> None:
+def _take(init: Process, mount: Mount) -> None:
     path = PurePosixPath("/", mount.path.lstrip("/"))
-    with Root(f"/proc/{pid}/root", ()) as root, root.at(str(path.parent)) as parent:
-        _inside(pid, lambda: _unmount(parent, path.name))
+    with Root(f"/proc/{init.pid}/root", ()) as root, root.at(str(path.parent)) as parent:
+        _inside(init, lambda: _unmount(parent, path.name))
         if mount.owns_target:
             with suppress(DriverError):  # Whose it is cannot be told any more: it stays.
-                _remove_target(parent, path.name, to_host(of_container(pid), 0, 0)[0])
+                owner = to_host(of_container(init.pid), 0, 0)[0]
+                init.check()
+                _remove_target(parent, path.name, owner)
 
 
 def _remove_target(parent: int, name: str, owner: int) -> None:
@@ -183,10 +188,10 @@ def _unmount(parent: int, name: str) -> None:
             raise OSError(number, os.strerror(number))
 
 
-def _inside(pid: int, work: Callable[[], object]) -> None:
+def _inside(init: Process, work: Callable[[], object]) -> None:
     """Does `work` in the mount namespace of a process, in a thread that ends with it: no other work may be done in a
     thread whose root has become the container's. Rejected: a child of the spawner (3 ms, and a protocol)."""
-    namespace = os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
+    namespace = os.open(f"/proc/{init.pid}/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
     failures: list[OSError] = []
 
     def enter() -> None:
@@ -199,7 +204,8 @@ def _inside(pid: int, work: Callable[[], object]) -> None:
             failures.append(error)
 
     try:
-        thread = threading.Thread(target=enter, name=f"mount namespace of {pid}", daemon=True)
+        init.check()
+        thread = threading.Thread(target=enter, name=f"mount namespace of {init.pid}", daemon=True)
         thread.start()
         thread.join()
     finally:

@@ -3,6 +3,7 @@
 Owns signals to it and the wait for its end; refuses to reap (none of them is our child)."""
 
 import ctypes
+import errno
 import os
 import select
 import signal
@@ -56,6 +57,11 @@ class Process:
         poll = select.poll()  # Not select(), which takes no descriptor above 1023.
         poll.register(self.pidfd, select.POLLIN)
         return not poll.poll(0)
+
+    def check(self) -> None:
+        """ProcessLookupError when it has ended. Else all that was opened by `pid` until now is its own."""
+        if not self.alive:
+            raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
 
     async def wait(self) -> None:
         """Returns when it has ended."""

@@ -128,14 +128,14 @@ class Lxcfs:
         return pause
 
     async def _exchange(self, spawner: Spawner, live: Live, old: Plugged | None, new: Plugged | None) -> None:
-        pid, file = live.running.init.pid, Paths(self._directory, live.running.name).plugged
+        init, file = live.running.init, Paths(self._directory, live.running.name).plugged
         # Until all is done the note is of neither, so that whoever comes next begins anew.
         live.plugged[LXCFS] = Plugged({}, [*_mounts(new or old)])
         save_plugged(file, live.plugged)
         for mount in _mounts(old):
-            await mounts.detach(pid, mount)
+            await mounts.detach(init, mount)
         for mount in _mounts(new):
-            await mounts.attach(spawner, pid, mount)
+            await mounts.attach(spawner, init, mount)
         del live.plugged[LXCFS]
         if new:
             live.plugged[LXCFS] = new

@@ -99,6 +99,8 @@ class Plugging:
                 if name not in live.plugged:
                     # The map that is in force, which an update may have changed for the next start.
                     idmap = await reach(pid, of_container, pid) if plug.path else ()
+                    with _blamed(name):
+                        live.running.init.check()  # Or a volume would get the owners of the host.
                     async with self._fitted(found.id, [plug.entry], idmap):
                         await self._plug(found, live, plug)
                 elif dict(plug.entry) != live.plugged[name].entry:
@@ -260,12 +262,13 @@ class Plugging:
         return Plugged({"type": "devlxd"}, [Mount(directory, DEVLXD, ("bind", "ro"), owns_target=True, locked=True)])
 
     async def _add(self, live: Live, name: str, part: Part) -> None:
-        pid = live.running.init.pid
+        init = live.running.init
         with _blamed(name):
+            init.check()
             if isinstance(part, Mount):
-                await mounts.attach(self._runtime.spawner, pid, part)
+                await mounts.attach(self._runtime.spawner, init, part)
             elif isinstance(part, Nic):
-                await trio.to_thread.run_sync(links.attach, part, pid)
+                await trio.to_thread.run_sync(links.attach, part, init.pid)
                 await live.keep_network()
             elif isinstance(part, Forward):
                 await self._forward(live, name, part)
@@ -273,14 +276,14 @@ class Plugging:
                 await live.permits.settle(self._runtime)
 
     async def _remove(self, live: Live, name: str, part: Part) -> None:
-        pid = live.running.init.pid
+        init = live.running.init
         if isinstance(part, Mount) and part.owns_target and name != DEVLXD:  # A node, which its rule has closed.
             with _survived(live.running.name, "a device node"):
-                await mounts.detach(pid, part)
+                await mounts.detach(init, part)
         elif isinstance(part, Mount):
-            await mounts.detach(pid, part)
+            await mounts.detach(init, part)
         elif isinstance(part, Nic):
-            await trio.to_thread.run_sync(links.detach, part, f"/proc/{pid}/ns/net")
+            await trio.to_thread.run_sync(links.detach, part, f"/proc/{init.pid}/ns/net" if init.alive else "")
         elif isinstance(part, Forward):
             await trio.to_thread.run_sync(forwarding.stop, part.file)
 

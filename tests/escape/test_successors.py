@@ -1,0 +1,66 @@
+"""Root inside a container ends it while it gets a device. The number of its init goes to a process of the host."""
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.escape.conftest import Guest, Outside
+from tests.harness.daemons import within
+
+_SUCCESSOR = """
+import ctypes, os, signal, sys
+pid = ctypes.c_int(int(sys.argv[1]))
+arguments = (ctypes.c_uint64 * 10)(0, 0, 0, 0, signal.SIGCHLD, 0, 0, 0, ctypes.addressof(pid), 1)
+if ctypes.PyDLL(None).syscall(435, arguments, ctypes.c_size_t(80)):  # clone3
+    os.wait()
+else:
+    print(flush=True)
+    sys.stdin.read()
+"""
+
+
+@contextmanager
+def successor(pid: int) -> Iterator[None]:
+    """A process with that number, whose mounts stand for the host's. Root inside would fork until it is the next."""
+    command = ["unshare", "--mount", sys.executable, "-c", _SUCCESSOR, str(pid)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None and process.stdout.readline()
+        yield
+
+
+@pytest.fixture
+def volume(guest: Guest) -> Iterator[Path]:
+    """One whose owners take a while to shift."""
+    guest.server.lxc("storage", "volume", "create", "default", "large")
+    (path,) = guest.server.directory.glob("storage-pools/default/custom/*large")
+    for number in range(30_000):
+        (path / str(number)).touch()
+    (path / "first").mkdir()
+    (path / "first/file").touch()
+    yield path
+    guest.server.lxc("delete", "--force", guest.name)
+    guest.server.lxc("storage", "volume", "delete", "default", "large")
+
+
+def test_its_volume_is_not_mounted_on_the_host(guest: Guest, volume: Path, outside: Outside) -> None:
+    guest.power("start")
+    init, changed = guest.server.get(f"{guest.url}/state")["pid"], guest.server.get(guest.url)
+    changed["devices"]["large"] = {"type": "disk", "pool": "default", "source": "large", "path": str(outside.path)}
+    guest.server.request("PUT", guest.url, changed)
+    within(10, "the shift begins", lambda: (volume / "first/file").stat().st_uid)
+    with ExitStack() as stack:
+        guest.server.signal(signal.SIGSTOP)  # Stands for millions of files.
+        try:
+            os.kill(init, signal.SIGKILL)
+            within(10, "init has gone", lambda: not Path(f"/proc/{init}").exists())
+            stack.enter_context(successor(init))
+        finally:
+            guest.server.signal(signal.SIGCONT)
+        within(30, "the change has ended", lambda: not guest.server.get("/1.0/operations").get("running"))
+        assert not Path(f"/proc/{init}/root{outside.path}/first").exists()
