@@ -1,4 +1,5 @@
-"""Root inside a container ends it while it gets a device. The number of its init goes to a process of the host."""
+"""Root inside a container ends it while its devices are changed. The number of its init goes to a process of the host,
+and what the host keeps under its name to its next run."""
 
 import os
 import signal
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.escape.conftest import Guest, Outside
+from tests.escape.test_commands import deaf_files, keeps_answering, mounts
 from tests.harness.daemons import within
 
 _SUCCESSOR = """
@@ -64,3 +66,23 @@ def test_its_volume_is_not_mounted_on_the_host(guest: Guest, volume: Path, outsi
             guest.server.signal(signal.SIGCONT)
         within(30, "the change has ended", lambda: not guest.server.get("/1.0/operations").get("running"))
         assert not Path(f"/proc/{init}/root{outside.path}/first").exists()
+
+
+def test_a_change_from_before_a_reboot_takes_nothing_from_the_next_run(
+    guest: Guest, outside: Outside, fuse: None
+) -> None:
+    """Such as the filter that a nic has just got, and the note by which the next daemon knows the devices."""
+    server, kept = guest.server, guest.server.directory / "devices/evil"
+    disk = {"type": "disk", "source": str(outside.path), "path": "/mnt/files"}
+    nic = {"type": "nic", "nictype": "bridged", "parent": "plain"}
+    server.lxc("network", "create", "plain", "ipv4.address=none", "ipv6.address=none")
+    server.post("/1.0/profiles", {"name": "changed", "devices": {"files": disk, "eth0": nic}})
+    server.lxc("profile", "add", guest.name, "changed")
+    guest.power("start")
+    with deaf_files(guest, mounts(guest), "/mnt"):
+        server.put("/1.0/profiles/changed", {"devices": {"eth0": nic | {"security.mac_filtering": "true"}}})
+        guest.run("reboot -f")
+        within(15, "it runs again", lambda: "container has rebooted" in server.output())
+        before = set(kept.iterdir()), (kept / "plugged").read_text()
+    keeps_answering(guest)
+    assert (set(kept.iterdir()), (kept / "plugged").read_text()) == before

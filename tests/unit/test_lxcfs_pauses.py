@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from lxdnode.drivers.devices.registry import LXCFS
 from lxdnode.drivers.runtime.configure import Mount
 from lxdnode.node.containers.running.hotplug import Lxcfs
-from lxdnode.node.containers.running.plugged import Plugged
+from lxdnode.node.containers.running.plugged import Plugged, save_plugged
 
 
 async def test_a_container_that_takes_none_is_tried_ever_less_often(tmp_path: Path, autojump_clock: MockClock) -> None:
@@ -19,6 +19,7 @@ async def test_a_container_that_takes_none_is_tried_ever_less_often(tmp_path: Pa
     there = Plugged({"type": "lxcfs", "number": "1"}, [Mount(Path("/var/lib/lxcfs/proc/stat"), "/proc/stat")])
     running = SimpleNamespace(name="c1", alive=True, init=SimpleNamespace(pid=0))
     live: Any = SimpleNamespace(running=running, plugged={LXCFS: there}, lock=trio.Lock())
+    live.note_plugged = lambda file: save_plugged(file, live.plugged)
     spawner: Any = None
     with capture_logs() as said, trio.move_on_after(4 * 3600):
         await Lxcfs(tmp_path, {"c1": live}).run(spawner)

@@ -17,7 +17,7 @@ from lxdnode.drivers.runtime import lxcfs, mounts
 from lxdnode.drivers.runtime.configure import Access, Mount
 from lxdnode.drivers.runtime.spawning import Spawner
 from lxdnode.node.containers.running.live import Live, Paths
-from lxdnode.node.containers.running.plugged import Plugged, save_plugged
+from lxdnode.node.containers.running.plugged import Plugged
 from lxdnode.node.wire.waiting import unless
 
 logger = structlog.get_logger(__name__)
@@ -131,7 +131,7 @@ class Lxcfs:
         init, file = live.running.init, Paths(self._directory, live.running.name).plugged
         # Until all is done the note is of neither, so that whoever comes next begins anew.
         live.plugged[LXCFS] = Plugged({}, [*_mounts(new or old)])
-        save_plugged(file, live.plugged)
+        live.note_plugged(file)
         for mount in _mounts(old):
             await mounts.detach(init, mount)
         for mount in _mounts(new):
@@ -139,7 +139,7 @@ class Lxcfs:
         del live.plugged[LXCFS]
         if new:
             live.plugged[LXCFS] = new
-        save_plugged(file, live.plugged)
+        live.note_plugged(file)
 
 
 def _mounts(plugged: Plugged | None) -> list[Mount]:

@@ -29,7 +29,7 @@ from lxdnode.drivers.runtime.reach import open_files, reach
 from lxdnode.node.containers import configuration
 from lxdnode.node.containers.records import FROZEN, RUNNING, STOPPED, Devices, Expanded, expand
 from lxdnode.node.containers.running.permits import Permits
-from lxdnode.node.containers.running.plugged import Plugged
+from lxdnode.node.containers.running.plugged import Plugged, save_plugged
 from lxdnode.node.node import Node
 from lxdnode.node.storage.storage import Storage
 
@@ -239,6 +239,11 @@ class Live:
                 self.network = await open_files(init, look, lambda one: [one])
             if not init.alive:  # Its end may have been seen to already.
                 self.release_network()
+
+    def note_plugged(self, file: Path) -> None:
+        """Writes its devices down for the next daemon. Not after its end: the file may be its next run's."""
+        if not self.ended.is_set():
+            save_plugged(file, self.plugged)
 
     def release_network(self) -> None:
         """Lets the namespace go."""

@@ -27,7 +27,7 @@ from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.containers.records import Expanded
 from lxdnode.node.containers.running.live import Live, Paths
-from lxdnode.node.containers.running.plugged import Plugged, load_plugged, save_plugged
+from lxdnode.node.containers.running.plugged import Plugged, load_plugged
 from lxdnode.node.containers.volatile import of_device
 from lxdnode.node.errors import NotFound, words_of
 from lxdnode.node.storage.storage import Storage
@@ -96,6 +96,7 @@ class Plugging:
         try:
             await self._unplug_others(found, live, {name: plug.entry for name, plug in wanted.items()})
             for name, plug in wanted.items():
+                _check_not_ended(live)
                 if name not in live.plugged:
                     # The map that is in force, which an update may have changed for the next start.
                     idmap = await reach(pid, of_container, pid) if plug.path else ()
@@ -109,14 +110,14 @@ class Plugging:
                     await self._follow(found, live, plug)
             await self._bring_socket(found, live)
         finally:
-            save_plugged(self._paths(found).plugged, live.plugged)
+            live.note_plugged(self._paths(found).plugged)
 
     async def give_up(self, found: Expanded, live: Live) -> None:
         """Takes out what it can of the devices that the documents do not want, after a change that has failed."""
         live.wanted = {name: entry for name, entry in live.wanted.items() if name in found.devices}
         with suppress(DriverError):  # The change has its error.
             await self._unplug_others(found, live, found.devices)
-        save_plugged(self._paths(found).plugged, live.plugged)
+        live.note_plugged(self._paths(found).plugged)
 
     async def end(self, live: Live) -> None:
         """Takes back what was in a container that has ended. An interface with a name of its own goes at once: the
@@ -185,8 +186,9 @@ class Plugging:
 
     def _note(self, found: Expanded, live: Live, name: str, plugged: Plugged) -> None:
         """What is about to come: a daemon that falls meanwhile leaves its successor what to take away."""
+        _check_not_ended(live)
         live.plugged[name] = plugged
-        save_plugged(self._paths(found).plugged, live.plugged)
+        live.note_plugged(self._paths(found).plugged)
 
     async def _unplug_others(self, found: Expanded, live: Live, wanted: Mapping[str, Device]) -> None:
         """Takes out all that does not stay. Root inside can make one fail: its DriverError comes after the rest."""
@@ -211,7 +213,9 @@ class Plugging:
         if has_rules:
             await live.permits.settle(self._runtime)
         for part in reversed(live.plugged[name].parts):
+            _check_not_ended(live)
             await self._remove(live, name, part)
+        _check_not_ended(live)
         await trio.to_thread.run_sync(leftovers.remove, self._paths(found).devices, name)
         del live.plugged[name]
         if has_rules:  # The documents may still want it, and give its path to another.
@@ -344,6 +348,12 @@ class Plugging:
 
     def _paths(self, found: Expanded) -> Paths:
         return Paths(self._directory, found.name)
+
+
+def _check_not_ended(live: Live) -> None:
+    """DriverError for work that has outlasted a container: what the host keeps under its name may be its next run's."""
+    if live.ended.is_set():
+        raise DriverError(f"Container {live.running.name} has ended while its devices were changed")
 
 
 @contextmanager
