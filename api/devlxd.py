@@ -21,8 +21,9 @@ from lxdnode.api.listener import accept, unix_peer
 from lxdnode.api.request import fields
 from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host.idmap import of_container, to_host
+from lxdnode.drivers.host.idmap import to_host
 from lxdnode.drivers.host.parcels import Stream
+from lxdnode.drivers.runtime.inside import idmap_of
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.node.containers.records import Config, expand
 from lxdnode.node.containers.running.live import TYPES, Live
@@ -74,7 +75,7 @@ async def serve(node: Node, images: Images, id: str, live: Live) -> None:
 async def _root_of(id: str, live: Live) -> int | None:
     """The host's id of a container's root; None when its init does not tell, as one that has just ended."""
     try:
-        return to_host(await reach(id, of_container, live.running.init.pid), 0, 0)[0]
+        return to_host(await reach(id, idmap_of, live.running.init), 0, 0)[0]
     except (OSError, DriverError):
         return None
 

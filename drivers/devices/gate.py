@@ -55,7 +55,8 @@ async def _admit_all(pairs: Iterable[Nic], made: FileIO, guarded: FileIO) -> Non
 
 def _admit(nic: Nic, init: bytes, guarded: FileIO) -> None:
     if nic.type == "phys":
-        links.exchange(nic, int(init))
+        with open(f"/proc/{int(init)}/ns/net", "rb") as network:  # Its monitor waits for us, and reaps nothing.
+            links.exchange(nic, network.fileno())
     elif nic.filtered:
         links.rejoin(nic)  # Guards it too. liblxc has made it a port like any other.
     else:

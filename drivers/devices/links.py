@@ -8,7 +8,7 @@ import os
 import secrets
 import socket
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,9 @@ from lxdnode.drivers.errors import DriverError, explain
 from lxdnode.drivers.network import openvswitch, ports
 from lxdnode.drivers.runtime import netlink
 from lxdnode.drivers.runtime.configure import LENT, Nic, Own
+from lxdnode.drivers.runtime.inside import namespace_of
 from lxdnode.drivers.runtime.netlink import WHOLE, Interface, Kernel, network_namespace
+from lxdnode.drivers.runtime.process import Process
 
 _POLICER = "49152"
 """Its place among the filters of an interface: behind that of `ports.guard`, and where the kernel put it for former
@@ -38,18 +40,23 @@ def exists(interface: str) -> bool:
     return True
 
 
-def attach(nic: Nic, pid: int) -> None:
-    """Puts an interface into the container of init `pid` and brings it up. DriverError; nothing is left then."""
+def attach(nic: Nic, init: Process) -> None:
+    """Puts an interface into the container of an `init` and brings it up. DriverError, OSError; nothing is left."""
+    with namespace_of(init, "net") as network:
+        _attach(nic, init, network)
+
+
+def _attach(nic: Nic, init: Process, network: int) -> None:
     try:
         with _kernel() as kernel:
-            _MAKERS[nic.type](kernel, nic, pid)
+            _MAKERS[nic.type](kernel, nic, network)
     except NetlinkError as error:  # Nothing was made: what bears one of its names is another's.
         raise DriverError(f"Interface {nic.name} cannot be added: {error.args[-1]}") from None
     try:
-        _bring_up(nic, pid)
+        _bring_up(nic, init, network)
     except (NetlinkError, DriverError, OSError) as error:  # Root inside may have renamed it by now.
         with suppress(DriverError):
-            detach(nic, f"/proc/{pid}/ns/net")
+            detach(nic, _file(network))
         raise DriverError(f"Interface {nic.name} cannot be added: {error.args[-1]}") from None
 
 
@@ -66,20 +73,20 @@ def make_waiting(nic: Nic) -> str:
     return end
 
 
-def _bring_up(nic: Nic, pid: int) -> None:
+def _bring_up(nic: Nic, init: Process, network: int) -> None:
     if nic.type == "veth":
         with _kernel() as kernel:
             _connect(kernel, nic)
-        complete(nic, pid)
-    with _inside(f"/proc/{pid}/ns/net") as inside:
+        complete(nic, init)
+    with _inside(_file(network)) as inside:
         # Not by `if_nametoindex`: for a name that has just gone it has the kernel load the module of that name.
         if not (found := inside.link_lookup(ifname=nic.name)):
             raise DriverError("it was renamed or removed in the container")
         inside.link("set", index=found[0], state="up")
 
 
-def _make_pair(kernel: Any, nic: Nic, pid: int) -> None:
-    _add_pair(kernel, nic, ifname=nic.name, net_ns_pid=pid)
+def _make_pair(kernel: Any, nic: Nic, network: int) -> None:
+    _add_pair(kernel, nic, ifname=nic.name, net_ns_fd=network)
 
 
 def _add_pair(kernel: Any, nic: Nic, **end: object) -> None:
@@ -115,11 +122,11 @@ def _connect(kernel: Any, nic: Nic) -> None:
     kernel.link("set", index=index, state="up")
 
 
-def complete(nic: Nic, pid: int) -> None:
-    """Sets what LXC does not set at a start on an interface of the container of init `pid`. DriverError."""
+def complete(nic: Nic, init: Process) -> None:
+    """Sets what LXC does not set at a start on an interface of the container of an `init`. DriverError."""
     if nic.on_switch and openvswitch.is_in_process(nic.link):
         try:
-            with network_namespace(f"/proc/{pid}/ns/net"):
+            with namespace_of(init, "net") as network, network_namespace(_file(network)):
                 openvswitch.send_checksums(nic.name)
         except OSError as error:
             raise DriverError(f"Interface {nic.name} may lose packets: {error.strerror}") from None
@@ -145,7 +152,7 @@ def rejoin(nic: Nic) -> None:
         raise DriverError(f"Interface {nic.host_name} does not go into {nic.link}: {error.args[-1]}") from None
 
 
-def _make_macvlan(kernel: Any, nic: Nic, pid: int) -> None:
+def _make_macvlan(kernel: Any, nic: Nic, network: int) -> None:
     link = socket.if_nametoindex(nic.link)
     extra = {"mtu": int(nic.mtu)} if nic.mtu else {}
     kernel.link(
@@ -155,13 +162,13 @@ def _make_macvlan(kernel: Any, nic: Nic, pid: int) -> None:
         macvlan_mode="bridge",
         link=link,
         address=nic.hwaddr,
-        net_ns_pid=pid,
+        net_ns_fd=network,
         **extra,
     )
 
 
-def _move_in(kernel: Any, nic: Nic, pid: int) -> None:
-    with network_namespace(f"/proc/{pid}/ns/net"):
+def _move_in(kernel: Any, nic: Nic, network: int) -> None:
+    with network_namespace(_file(network)):
         if exists(nic.name):
             raise NetlinkError(errno.EEXIST, os.strerror(errno.EEXIST))
     index = socket.if_nametoindex(nic.link)
@@ -174,7 +181,7 @@ def _move_in(kernel: Any, nic: Nic, pid: int) -> None:
         for key, value in changed.items():
             kernel.link("set", index=index, **{key: value})
         # At once: the host may have another interface of the name that this one gets inside.
-        kernel.link("set", index=index, ifname=nic.name, net_ns_pid=pid)
+        kernel.link("set", index=index, ifname=nic.name, net_ns_fd=network)
     except NetlinkError:
         for key, value in was.items():
             kernel.link("set", index=index, **{key: value})
@@ -182,21 +189,34 @@ def _move_in(kernel: Any, nic: Nic, pid: int) -> None:
         raise
 
 
-def exchange(nic: Nic, pid: int) -> None:
-    """Puts the host's interface in the place of the pair that liblxc has made for it, in a container that starts with
-    init `pid`. liblxc finds it by the name of that pair's end, and sets it up. DriverError, OSError."""
+def exchange(nic: Nic, network: int) -> None:
+    """Puts the host's interface in the place of the pair that liblxc has made for it, in a container that starts in a
+    `network` namespace. liblxc finds it by the name of that pair's end, and sets it up. DriverError, OSError."""
     peer = netlink.own_interfaces()[nic.host_name].peer
-    with network_namespace(f"/proc/{pid}/ns/net"):
+    with network_namespace(_file(network)):
         name = socket.if_indextoname(peer)
     remove(nic.host_name)
     try:
         with _kernel() as kernel:
-            _move_in(kernel, msgspec.structs.replace(nic, name=name), pid)
+            _move_in(kernel, msgspec.structs.replace(nic, name=name), network)
     except NetlinkError as error:
         raise DriverError(f"Interface {nic.name} cannot be added: {error.args[-1]}") from None
 
 
 _MAKERS = {"veth": _make_pair, "macvlan": _make_macvlan, "phys": _move_in}
+
+
+def _file(network: int) -> str:
+    return f"/proc/self/fd/{network}"
+
+
+def take_out(nic: Nic, init: Process) -> None:
+    """As `detach`, from the container of an `init`. A pair goes by its end on the host, whatever init does."""
+    try:
+        with nullcontext() if nic.type == "veth" else namespace_of(init, "net") as network:
+            detach(nic, "" if network is None else _file(network))
+    except OSError as error:
+        raise DriverError(f"Interface {nic.name} cannot be removed: {error.strerror}") from None
 
 
 def detach(nic: Nic, namespace: str) -> None:

@@ -15,7 +15,7 @@ import trio
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.runtime import reach, terminal
 from lxdnode.drivers.runtime.containers import Running
-from lxdnode.drivers.runtime.files import Root
+from lxdnode.drivers.runtime.inside import root_of
 from lxdnode.drivers.runtime.process import Process
 from lxdnode.drivers.runtime.spawning import Spawner
 
@@ -71,12 +71,12 @@ def _terminal_of(fdinfo: Path) -> tuple[int, int] | None:
     return None
 
 
-def resize(pid: int, width: int, height: int) -> None:
-    """Sets the size of the console of init `pid`, whose foreground process gets a SIGWINCH. Blocks for microseconds.
+def resize(init: Process, width: int, height: int) -> None:
+    """Sets the size of the console of an `init`, whose foreground process gets a SIGWINCH. Blocks.
 
     On the container's own end: liblxc stands between that and our `screen`, and passes no size on. Whatever else
     the container has put there is left alone."""
-    with suppress(OSError), Root(f"/proc/{pid}/root", ()) as root, root.at("/dev/console") as found:
+    with suppress(OSError), root_of(init) as root, root.at("/dev/console") as found:
         status = os.fstat(found)
         if not stat.S_ISCHR(status.st_mode) or os.major(status.st_rdev) not in _TERMINALS:
             return

@@ -20,9 +20,10 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import detached
-from lxdnode.drivers.host.idmap import of_container, to_host
+from lxdnode.drivers.host.idmap import to_host
 from lxdnode.drivers.runtime.configure import Mount
 from lxdnode.drivers.runtime.files import Attributes, Root
+from lxdnode.drivers.runtime.inside import idmap_of, namespace_of, root_of
 from lxdnode.drivers.runtime.process import Process
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.runtime.spawning import Spawner
@@ -37,9 +38,9 @@ async def attach(spawner: Spawner, init: Process, mount: Mount) -> None:
     nothing is mounted. DriverError."""
     pid = init.pid
     with _refused(mount), ExitStack() as opened:
-        tree = await trio.to_thread.run_sync(_tree, mount, pid)
+        tree = await trio.to_thread.run_sync(_tree, mount, init)
         opened.callback(os.close, tree)
-        if await reach(pid, of_container, pid):
+        if await reach(pid, idmap_of, init):
             tree = await _lock(spawner, tree, pid)
             opened.callback(os.close, tree)
         await reach(pid, _place, init, tree, mount)
@@ -64,8 +65,7 @@ async def _lock(spawner: Spawner, tree: int, pid: int) -> int:
 def _place(init: Process, tree: int, mount: Mount) -> None:
     own = os.dup(tree)  # Who called us may have lost patience, and closed it.
     try:
-        with Root(f"/proc/{init.pid}/root", of_container(init.pid)) as root:
-            init.check()
+        with root_of(init, idmap_of(init)) as root:
             if "optional" not in mount.options:
                 _make_target(root, mount)
             elif not root.exists(mount.path):
@@ -85,7 +85,7 @@ def hold(
     mount = Mount(source, str(target), options)
     with _refused(mount):
         target.mkdir(exist_ok=True) if source.is_dir() else target.touch()
-        tree = _tree(mount, os.getpid())
+        tree = _tree(mount, None)
         try:
             if not set_ids:
                 detached.ignore_set_ids(tree, recursive=True)
@@ -111,13 +111,11 @@ async def detach(init: Process, mount: Mount) -> None:
 
 def _take(init: Process, mount: Mount) -> None:
     path = PurePosixPath("/", mount.path.lstrip("/"))
-    with Root(f"/proc/{init.pid}/root", ()) as root, root.at(str(path.parent)) as parent:
+    with root_of(init) as root, root.at(str(path.parent)) as parent:
         _inside(init, lambda: _unmount(parent, path.name))
         if mount.owns_target:
             with suppress(DriverError):  # Whose it is cannot be told any more: it stays.
-                owner = to_host(of_container(init.pid), 0, 0)[0]
-                init.check()
-                _remove_target(parent, path.name, owner)
+                _remove_target(parent, path.name, to_host(idmap_of(init), 0, 0)[0])
 
 
 def _remove_target(parent: int, name: str, owner: int) -> None:
@@ -132,7 +130,7 @@ def _remove_target(parent: int, name: str, owner: int) -> None:
                 os.unlink(name, dir_fd=parent)
 
 
-def _tree(mount: Mount, pid: int) -> int:
+def _tree(mount: Mount, init: Process | None) -> int:
     """A detached copy of the source's mount, with the options set."""
     recursive = "rbind" in mount.options
     tree = detached.copy(mount.source, recursive=recursive)
@@ -141,12 +139,9 @@ def _tree(mount: Mount, pid: int) -> int:
         detached.propagate(tree, "private" if propagation == "unbindable" else propagation, recursive=whole)
         if "ro" in mount.options:
             detached.make_read_only(tree, recursive=recursive)
-        if "idmap=container" in mount.options and of_container(pid):
-            namespace = os.open(f"/proc/{pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
-            try:
+        if "idmap=container" in mount.options and init and idmap_of(init):
+            with namespace_of(init, "user") as namespace:
                 detached.map_owners(tree, namespace, recursive=recursive)
-            finally:
-                os.close(namespace)
     except BaseException:
         os.close(tree)
         raise
@@ -191,7 +186,6 @@ def _unmount(parent: int, name: str) -> None:
 def _inside(init: Process, work: Callable[[], object]) -> None:
     """Does `work` in the mount namespace of a process, in a thread that ends with it: no other work may be done in a
     thread whose root has become the container's. Rejected: a child of the spawner (3 ms, and a protocol)."""
-    namespace = os.open(f"/proc/{init.pid}/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
     failures: list[OSError] = []
 
     def enter() -> None:
@@ -203,12 +197,9 @@ def _inside(init: Process, work: Callable[[], object]) -> None:
         except OSError as error:
             failures.append(error)
 
-    try:
-        init.check()
+    with namespace_of(init, "mnt") as namespace:
         thread = threading.Thread(target=enter, name=f"mount namespace of {init.pid}", daemon=True)
         thread.start()
         thread.join()
-    finally:
-        os.close(namespace)
     if failures:
         raise failures[0]

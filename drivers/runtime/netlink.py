@@ -91,10 +91,9 @@ class Kernel(socket.socket):
                 return data, sender
 
 
-def interfaces_of(pid: int) -> list[Interface]:
-    """The interfaces in the network namespace of a process, the first ones if there are very many. OSError when it has
-    gone."""
-    with network_namespace(f"/proc/{pid}/ns/net"):
+def interfaces_of(namespace: str) -> list[Interface]:
+    """The interfaces in a network namespace, by its file; the first ones if there are very many. OSError."""
+    with network_namespace(namespace):
         links, addresses = Kernel(), Kernel()
     with links, addresses:
         return _read(links, addresses, _MOST)

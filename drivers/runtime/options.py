@@ -13,6 +13,7 @@ from typing import NamedTuple
 from lxdnode.drivers.host.cgroup import Groups
 from lxdnode.drivers.host.mountinfo import mounts
 from lxdnode.drivers.runtime import outside
+from lxdnode.drivers.runtime.process import Process
 
 PARENT = "parent"
 """The directory in a state with what was written of the memory before (precopy.py); CRIU takes from there what has not
@@ -29,10 +30,10 @@ _BIND = re.compile(r"^lxc\.mount\.entry = \S+ (\S+) \S+ (?:\S+,)?r?bind\b", re.M
 
 
 class Subject(NamedTuple):
-    """A container that runs: the pid of its init, its control groups, the file with which it was started, and where
+    """A container that runs: its init, its control groups, the file with which it was started, and where
     something of the host was mounted since."""
 
-    pid: int
+    init: Process
     groups: Groups
     configuration: Path
     added: Collection[str]
@@ -40,15 +41,16 @@ class Subject(NamedTuple):
 
 def options(action: str, subject: Subject, state: Path) -> list[str]:
     """The words after `criu`, to `dump` or `pre-dump` a container into `state`, a directory that is made if need be.
-    Blocks."""
+    Blocks. OSError when it has ended."""
+    subject.init.check()
     state.mkdir(mode=0o700, parents=True, exist_ok=True)
     freezer, root = subject.groups.freezer
     known = ["--prev-images-dir", PARENT, "--track-mem"] if (state / PARENT).exists() else []
     return [
-        *(action, *_ALWAYS, *known, "-t", str(subject.pid), "-D", str(state), "-o", str(state / f"{action}.log")),
+        *(action, *_ALWAYS, *known, "-t", str(subject.init.pid), "-D", str(state), "-o", str(state / f"{action}.log")),
         *("--freeze-cgroup", str(freezer), "--cgroup-root", root),
         *(word for name in sorted(set(_names(subject))) for word in ("--ext-mount-map", f"/{name}:{name}")),
-        *_console(subject.pid, state),
+        *_console(subject.init.pid, state),
     ]
 
 
@@ -59,7 +61,7 @@ def _names(subject: Subject) -> Iterator[str]:
         yield re.sub(r"\\(\d{3})", lambda found: chr(int(found[1], 8)), target)
     yield from (path.strip("/") for path in subject.added)
     yield from outside.NODES
-    yield from filter(outside.is_alike, (str(point).strip("/") for point, _source in mounts(subject.pid)))
+    yield from filter(outside.is_alike, (str(point).strip("/") for point, _source in mounts(subject.init.pid)))
 
 
 def _console(pid: int, state: Path) -> list[str]:

@@ -6,7 +6,9 @@ from dataclasses import dataclass, field
 
 from lxdnode.drivers.host.cgroup import Groups, Layout
 from lxdnode.drivers.runtime.containers import Running
+from lxdnode.drivers.runtime.inside import namespace_of
 from lxdnode.drivers.runtime.netlink import Interface, interfaces_of
+from lxdnode.drivers.runtime.process import Process
 
 _MICROSECOND = 1000
 
@@ -35,13 +37,14 @@ def read(running: Running, layout: Layout) -> Usage:
         swap=memory[2],
         swap_peak=memory[3],
         processes=_processes(groups, layout),
-        interfaces=_interfaces(running.init.pid),
+        interfaces=_interfaces(running.init),
     )
 
 
-def _interfaces(init: int) -> list[Interface]:
+def _interfaces(init: Process) -> list[Interface]:
     try:
-        return interfaces_of(init)
+        with namespace_of(init, "net") as network:
+            return interfaces_of(f"/proc/self/fd/{network}")
     except (FileNotFoundError, ProcessLookupError):  # Init is ending, or its first thread has ended.
         return []
 

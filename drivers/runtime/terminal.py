@@ -10,7 +10,9 @@ import struct
 import termios
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.runtime.files import Root, file_system
+from lxdnode.drivers.runtime.files import file_system
+from lxdnode.drivers.runtime.inside import root_of
+from lxdnode.drivers.runtime.process import Process
 
 _TIOCSPTLCK = 0x40045431
 _UNLOCK = struct.pack("i", 0)
@@ -20,12 +22,12 @@ _DEVPTS = 0x1CD1
 _PTMX = os.makedev(5, 2)
 
 
-def open_terminal(pid: int, uid: int, gid: int) -> tuple[int, int]:
-    """The master and the slave of a new terminal in the container of init `pid`, owned by the host's ids given.
+def open_terminal(init: Process, uid: int, gid: int) -> tuple[int, int]:
+    """The master and the slave of a new terminal in the container of an `init`, owned by the host's ids given.
     DriverError when the container has taken away what makes them."""
     master = -1
     try:
-        master = _open_maker(pid)
+        master = _open_maker(init)
         fcntl.ioctl(master, _TIOCSPTLCK, _UNLOCK)
         slave = fcntl.ioctl(master, _TIOCGPTPEER, os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
         os.fchown(slave, uid, gid)
@@ -36,10 +38,10 @@ def open_terminal(pid: int, uid: int, gid: int) -> tuple[int, int]:
     return master, slave
 
 
-def _open_maker(pid: int) -> int:
+def _open_maker(init: Process) -> int:
     """/dev/pts/ptmx, if it is the kernel's: root inside can put anything there, and for the host to open a device is to
     use it."""
-    with Root(f"/proc/{pid}/root", ()) as root, root.at("/dev/pts/ptmx") as found:
+    with root_of(init) as root, root.at("/dev/pts/ptmx") as found:
         if os.fstat(found).st_rdev != _PTMX or file_system(found) != _DEVPTS:
             raise OSError(errno.ENOTTY, os.strerror(errno.ENOTTY))
         return os.open(f"/proc/self/fd/{found}", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)

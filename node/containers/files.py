@@ -2,10 +2,9 @@
 
 Owns that choice; refuses to open anything itself (`drivers/runtime/files.py` does, confined)."""
 
-from pathlib import Path
-
-from lxdnode.drivers.host.idmap import decode, of_container
+from lxdnode.drivers.host.idmap import decode
 from lxdnode.drivers.runtime.files import Root
+from lxdnode.drivers.runtime.inside import idmap_of, root_of
 from lxdnode.node.containers.records import CONTAINERS, Expanded, expand
 from lxdnode.node.containers.running.runner import Runner
 from lxdnode.node.errors import NodeError
@@ -17,8 +16,7 @@ def open_root(node: Node, runner: Runner, id: str) -> Root:
     system with the map that is on disk. Blocks; close it."""
     live = runner.live(id)
     if live is not None and live.running.alive:
-        pid = live.running.init.pid
-        return Root(Path(f"/proc/{pid}/root"), of_container(pid))
+        return root_of(live.running.init, idmap_of(live.running.init))
     found = expand(node.store.view(), id)
     disk_map = decode(found.status.volatile.get("volatile.last_state.idmap", ""))
     return Root(runner.rootfs(found), disk_map)

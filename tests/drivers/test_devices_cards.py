@@ -15,6 +15,7 @@ from lxdnode.drivers.devices.device import Plug
 from lxdnode.drivers.devices.nic import NIC
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.runtime.configure import Nic
+from lxdnode.drivers.runtime.process import Process
 
 CARDS = [path.parents[1] for path in Path("/sys/class/net").glob("*/device/sriov_totalvfs")]
 pytestmark = [
@@ -53,7 +54,7 @@ def test_a_function_is_lent_with_its_settings_and_comes_back_whole(card: str, tm
         assert guest.stdout
         with guest.stdout as said:
             assert said.read(1)
-        links.attach(nic, guest.pid)
+        links.attach(nic, Process(guest.pid, os.pidfd_open(guest.pid)))
         return nic, guest
 
     def settings() -> tuple[str, int, bool]:

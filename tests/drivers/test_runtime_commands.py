@@ -85,14 +85,14 @@ async def test_a_terminal_comes_from_the_kernels_maker_alone(runtime: RuntimeHos
     for odd in (*links, "mkfifo ptmx", "echo x >ptmx", "true"):
         assert await runtime.run("c1", "sh", "-c", f"cd /dev/pts; rm -f ptmx; {odd}") == (0, "")
         with pytest.raises(DriverError, match="^No terminal can be made in the container: /dev/pts/ptmx: "):
-            open_terminal(running.init.pid, 0, 0)
+            open_terminal(running.init, 0, 0)
 
 
 async def test_a_terminal_is_the_commands_own(runtime: RuntimeHost) -> None:
     running = await runtime.start(runtime.configure())
     host = host_range()
     assert host is not None
-    master, slave = open_terminal(running.init.pid, host.base, host.base)
+    master, slave = open_terminal(running.init, host.base, host.base)
     resize(master, 100, 30)
     script = "tty; stty size; trap 'echo int; exit 7' INT; echo ready; while :; do sleep 0.05; done"
     async with trio.lowlevel.FdStream(master) as terminal:

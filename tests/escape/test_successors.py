@@ -5,12 +5,15 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.runtime import inside
+from lxdnode.drivers.runtime.process import Process
 from tests.escape.conftest import Guest, Outside
 from tests.escape.test_commands import deaf_files, keeps_answering, mounts
 from tests.harness.daemons import within
@@ -86,3 +89,11 @@ def test_a_change_from_before_a_reboot_takes_nothing_from_the_next_run(
         before = set(kept.iterdir()), (kept / "plugged").read_text()
     keeps_answering(guest)
     assert (set(kept.iterdir()), (kept / "plugged").read_text()) == before
+
+
+@pytest.mark.parametrize("way", [inside.idmap_of, inside.root_of, partial(inside.hold_namespace, kind="net")])
+def test_no_way_leads_from_an_init_to_the_next_process_of_its_number(way: Callable[[Process], object]) -> None:
+    with subprocess.Popen(["true"]) as ended:
+        init = Process(ended.pid, os.pidfd_open(ended.pid))
+    with successor(init.pid), pytest.raises(ProcessLookupError):
+        way(init)

@@ -25,6 +25,7 @@ from lxdnode.drivers.host.apparmor import AppArmor
 from lxdnode.drivers.host.syncing import sync_folder
 from lxdnode.drivers.runtime.configure import Nic
 from lxdnode.drivers.runtime.containers import Running, Target
+from lxdnode.drivers.runtime.inside import hold_namespace
 from lxdnode.drivers.runtime.reach import open_files, reach
 from lxdnode.node.containers import configuration
 from lxdnode.node.containers.records import FROZEN, RUNNING, STOPPED, Devices, Expanded, expand
@@ -234,8 +235,8 @@ class Live:
         the namespace, or come back under the container's name for it."""
         init, parts = self.running.init, (part for one in self.plugged.values() for part in one.parts)
         if self.network is None and any(isinstance(part, Nic) and part.type == "phys" for part in parts):
-            look = partial(os.open, f"/proc/{init.pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-            with suppress(FileNotFoundError, DriverError):  # Init is ending, or root inside keeps us from it.
+            look = partial(hold_namespace, init, "net")
+            with suppress(OSError, DriverError):  # Init is ending, or root inside keeps us from it.
                 self.network = await open_files(init, look, lambda one: [one])
             if not init.alive:  # Its end may have been seen to already.
                 self.release_network()
@@ -255,6 +256,8 @@ class Live:
 def save_applied(file: Path, live: Live) -> None:
     """Notes what is in force, for the daemon that finds the container running: the documents may change before that.
     Readable for root alone, since keys may hold secrets."""
+    if live.ended.is_set():
+        return  # The file may be its next run's.
     temporary = file.with_name(file.name + ".new")
     with open(temporary, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as opened:
         opened.write(msgspec.json.encode(Applied(dict(live.applied), live.wanted)))

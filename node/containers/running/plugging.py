@@ -19,10 +19,11 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.forwarder import Forward
 from lxdnode.drivers.devices.registry import DEVICE_TYPES, DEVLXD, RESERVED
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host.idmap import IdMap, can_map, has_map, of_container
+from lxdnode.drivers.host.idmap import IdMap, can_map, has_map
 from lxdnode.drivers.runtime import checkpoint, configure, mounts, stage
 from lxdnode.drivers.runtime.configure import Mount, Nic
 from lxdnode.drivers.runtime.containers import Runtime
+from lxdnode.drivers.runtime.inside import idmap_of
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.storage.base import POOLS
 from lxdnode.node.containers.records import Expanded
@@ -74,7 +75,7 @@ class Plugging:
             try:
                 for part in parts:
                     if isinstance(part, Nic):
-                        await trio.to_thread.run_sync(links.complete, part, live.running.init.pid)
+                        await trio.to_thread.run_sync(links.complete, part, live.running.init)
                 await DEVICE_TYPES[plug.entry["type"]].set(plug, parts, True)
             except DriverError as error:
                 logger.warning("limits not set", container=found.name, device=plug.name, error=str(error))
@@ -99,9 +100,8 @@ class Plugging:
                 _check_not_ended(live)
                 if name not in live.plugged:
                     # The map that is in force, which an update may have changed for the next start.
-                    idmap = await reach(pid, of_container, pid) if plug.path else ()
                     with _blamed(name):
-                        live.running.init.check()  # Or a volume would get the owners of the host.
+                        idmap = await reach(pid, idmap_of, live.running.init) if plug.path else ()
                     async with self._fitted(found.id, [plug.entry], idmap):
                         await self._plug(found, live, plug)
                 elif dict(plug.entry) != live.plugged[name].entry:
@@ -272,7 +272,7 @@ class Plugging:
             if isinstance(part, Mount):
                 await mounts.attach(self._runtime.spawner, init, part)
             elif isinstance(part, Nic):
-                await trio.to_thread.run_sync(links.attach, part, init.pid)
+                await trio.to_thread.run_sync(links.attach, part, init)
                 await live.keep_network()
             elif isinstance(part, Forward):
                 await self._forward(live, name, part)
@@ -287,7 +287,7 @@ class Plugging:
         elif isinstance(part, Mount):
             await mounts.detach(init, part)
         elif isinstance(part, Nic):
-            await trio.to_thread.run_sync(links.detach, part, f"/proc/{init.pid}/ns/net" if init.alive else "")
+            await trio.to_thread.run_sync(links.take_out, part, init)
         elif isinstance(part, Forward):
             await trio.to_thread.run_sync(forwarding.stop, part.file)
 

@@ -69,7 +69,7 @@ class Session:
                         await self._resize(int(message["args"]["width"]), int(message["args"]["height"]))
 
     async def _resize(self, width: int, height: int) -> None:
-        await reach(self._found.id, console.resize, self._live.running.init.pid, width, height)
+        await reach(self._found.id, console.resize, self._live.running.init, width, height)
 
 
 async def read_log(file: Path) -> bytes:

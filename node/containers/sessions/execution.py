@@ -13,8 +13,9 @@ from typing import Any
 
 import trio
 
-from lxdnode.drivers.host.idmap import of_container, to_host
+from lxdnode.drivers.host.idmap import to_host
 from lxdnode.drivers.runtime.attach import Command, attach
+from lxdnode.drivers.runtime.inside import idmap_of
 from lxdnode.drivers.runtime.pipes import End
 from lxdnode.drivers.runtime.reach import close, open_files, reach
 from lxdnode.drivers.runtime.terminal import open_terminal, resize
@@ -131,8 +132,8 @@ class Execution:
 
     def _open_terminal(self) -> tuple[int, int]:
         """Both ends of one with the size that was asked for."""
-        pid = self._running.init.pid
-        master, slave = open_terminal(pid, *to_host(of_container(pid), 0, 0))
+        init = self._running.init
+        master, slave = open_terminal(init, *to_host(idmap_of(init), 0, 0))
         resize(master, self._wanted.width, self._wanted.height)
         return master, slave
 

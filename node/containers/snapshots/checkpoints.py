@@ -171,7 +171,7 @@ class Checkpoints:
 
 def _subject(live: Live, paths: Paths) -> Subject:
     mounts = [part.path for plugged in live.plugged.values() for part in plugged.parts if isinstance(part, Mount)]
-    return Subject(live.running.init.pid, live.running.groups, paths.configuration, mounts)
+    return Subject(live.running.init, live.running.groups, paths.configuration, mounts)
 
 
 def _keep_log(state: Path, logs: Path) -> None:
