@@ -128,6 +128,8 @@ def parse(text: bytes) -> Metadata:
         raise DriverError(str(error)) from None
     if metadata.creation_date == 0:
         raise DriverError("Missing creation date.")
+    if max(abs(metadata.creation_date), abs(metadata.expiry_date)) >= 1 << 63:
+        raise DriverError("A date in metadata.yaml is out of range: give seconds since 1970")
     return msgspec.structs.replace(metadata, architecture=architecture)
 
 

@@ -36,6 +36,7 @@ def test_scalars_of_properties_stay_the_text_that_was_written() -> None:
         ("architecture: x86_64", "Missing creation date."),
         ("architecture: x86_64\ncreation_date: 0", "Missing creation date."),
         ("architecture: vax\ncreation_date: 1", "Architecture isn't supported: vax"),
+        (f"architecture: x86_64\ncreation_date: {10**30}", "A date in metadata.yaml is out of range"),
         ("creation_date: 1", "Architecture isn't supported: "),
         ("- a list", "Could not parse metadata.yaml: "),
         ("architecture: [", "Could not parse metadata.yaml: "),
