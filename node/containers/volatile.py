@@ -3,9 +3,9 @@
 Owns how they are drawn and claimed; refuses to apply them (the start does)."""
 
 import secrets
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
-from lxdnode.drivers.config import is_true, mac_address
+from lxdnode.drivers.config import interface_name, is_true, mac_address
 from lxdnode.drivers.host import idmap
 from lxdnode.drivers.host.idmap import SMALLEST_RANGE, IdMap, Range
 from lxdnode.node.containers.records import CONTAINERS
@@ -111,19 +111,21 @@ def change_member(
 
 def _is_stale(key: str, value: str, devices: Mapping[str, Mapping[str, str]]) -> bool:
     """Whether a key belongs to a nic that is gone, or that has a value of its own now, or is a hardware address
-    that is none: it may have come with a backup, and dnsmasq reads it."""
+    or a name that is none: it may have come with a backup, and dnsmasq or the kernel reads it."""
     device, _, kind = key.removeprefix(PREFIX).rpartition(".")
     if kind not in _OF_DEVICES or not device:
         return False
     entry = devices.get(device, {})
-    if kind == "hwaddr" and entry.get("type") == "nic" and not _is_address(value):
+    if kind == "hwaddr" and entry.get("type") == "nic" and not _passes(mac_address, value):
+        return True
+    if kind == "name" and not _passes(interface_name, value):
         return True
     return entry.get("type") not in ("nic", "infiniband") or bool(entry.get(kind))
 
 
-def _is_address(value: str) -> bool:
+def _passes(check: Callable[[str], None], value: str) -> bool:
     try:
-        mac_address(value)
+        check(value)
     except ValueError:
         return False
     return True
@@ -145,7 +147,7 @@ def _draw_address(draft: Draft) -> str:
 
 def _addresses(volatile: Mapping[str, str]) -> set[str]:
     """Other texts are not claimed: one that came with a backup may be too long to be given back."""
-    return {value for key, value in volatile.items() if key.endswith(".hwaddr") and _is_address(value)}
+    return {value for key, value in volatile.items() if key.endswith(".hwaddr") and _passes(mac_address, value)}
 
 
 def _claim(draft: Draft, id: str, old: set[str], new: set[str]) -> None:

@@ -51,6 +51,15 @@ def test_a_nic_goes_whatever_its_name(server: Daemon, files: bytes) -> None:
         server.lxc("delete", "--force", "clinging")
 
 
+def test_a_nic_gets_no_name_that_the_kernel_would_change(server: Daemon, files: bytes) -> None:
+    """The daemon would not find it again."""
+    said = {"devices": {"net": {"type": "nic", "nictype": "p2p"}}, "config": {"volatile.net.name": "e%d"}}
+    server.ask("POST", URL, forged(files, "misnamed", said), HEADERS)
+    name = server.get(f"{URL}/misnamed")["config"]["volatile.net.name"]
+    server.delete(f"{URL}/misnamed")
+    assert name.startswith("eth")
+
+
 @pytest.mark.parametrize("name", ["/dev/lxd", "/var/lib/lxcfs"])
 def test_no_device_has_the_name_of_what_each_container_gets(server: Daemon, files: bytes, name: str) -> None:
     """No change of the container that ran succeeded then, not even the end of its protection."""
