@@ -17,6 +17,7 @@ from lxdnode.node.errors import Unavailable
 from lxdnode.node.members.callers import Caller
 from lxdnode.node.members.rules import find_member
 from lxdnode.node.node import Node
+from lxdnode.node.wire import heads
 
 WINDOW = 256 * 2**10
 """Bytes that one direction holds between the client's connection and the member's."""
@@ -36,7 +37,7 @@ class Link:
         self.stream = stream
         self.name = name
         self.reused = reused
-        self.connection = h11.Connection(h11.CLIENT)
+        self.connection = heads.Connection(h11.CLIENT)
         self.is_last = False
         """Whether the member hangs up after this exchange, and does not say so."""
 

@@ -5,12 +5,15 @@ Owns what such a server can have this side keep and compute; refuses to dial, an
 from contextlib import suppress
 from typing import Any
 
+import h11
 import trio
 from trio_websocket import HandshakeError, WebSocketConnection
 from wsproto import ConnectionType, WSConnection
 from wsproto.connection import ConnectionState
 from wsproto.events import BytesMessage, CloseConnection, Ping, Pong, RejectData, TextMessage
 from wsproto.utilities import LocalProtocolError
+
+from lxdnode.node.wire import heads
 
 _LARGEST = 16 << 20
 """Bytes of one message: LXD's streams have up to 4 MiB."""
@@ -31,7 +34,10 @@ class _Connection(WebSocketConnection):
         await self._open_handshake.wait()
 
     async def _read(self) -> None:
-        await self._reader_task()
+        try:
+            await self._reader_task()
+        except h11.LocalProtocolError as error:  # The library wants to refuse a bad answer, as only a server can.
+            raise HandshakeError("its answer is malformed") from error
         if not self._open_handshake.is_set():
             raise HandshakeError("the connection has ended before it was accepted")
 
@@ -63,6 +69,7 @@ class _Connection(WebSocketConnection):
 async def upgrade(nursery: trio.Nursery, stream: Any, host: str, resource: str) -> WebSocketConnection:
     """A websocket over a stream, which is read in the nursery. Out of that comes HandshakeError when there is none."""
     client = WSConnection(ConnectionType.CLIENT)
+    client.handshake._h11_connection = heads.Connection(h11.CLIENT)
     connection = _Connection(
         stream, client, host=host, path=resource, max_message_size=_LARGEST, receive_buffer_size=_READ
     )

@@ -98,3 +98,32 @@ async def test_a_hundred_headers_are_taken(tmp_path: Path) -> None:
         headers = {f"x-{number}": "y" for number in range(98)}  # Beside host and content-length.
         assert (await site.ask("GET", "/1.0", headers=headers)).status == 200
         assert (await site.ask("GET", "/1.0", headers={**headers, "x": "y"})).status == 431
+
+
+CHUNKED = b"POST /up HTTP/1.1\r\nhost: l\r\ntransfer-encoding: chunked\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        *((b"GET /1.0 HTTP/1.1\r\nhost: l\r\na:", end) for end in (b"\0", b"\v", b"\f", b"\rx", b"\r\n \0")),
+        (CHUNKED + b"0\r\na:", b"\0"),
+        (CHUNKED + b"1;", b"\nx"),
+    ],
+)
+async def test_a_line_of_blanks_that_ends_badly_is_refused_at_once(tmp_path: Path, before: bytes, after: bytes) -> None:
+    """h11 had tried each way to share the blanks among the parts of the line."""
+    async with alone(tmp_path, ROUTES) as site:
+        stranger = await site.dial()
+        with measured() as steps:
+            await stranger.stream.send_all(before + b" \t" * 8000 + after + b"\r\n\r\n")
+            answer = b"".join([data async for data in stranger.stream])
+        await stranger.stream.aclose()
+        assert answer.startswith(b"HTTP/1.1 40")
+        assert steps.longest < 0.05
+
+
+async def test_a_head_is_too_long_also_when_it_comes_in_one_piece(tmp_path: Path) -> None:
+    async with alone(tmp_path) as site:
+        assert (await site.ask("GET", "/1.0", headers={"x": "y" * 65_000})).status == 200
+        assert (await site.ask("GET", "/1.0", headers={"x": "y" * 66_000})).status == 431

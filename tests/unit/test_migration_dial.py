@@ -12,6 +12,7 @@ from wsproto.events import AcceptConnection
 from lxdnode.node.errors import NodeError
 from lxdnode.node.migration.dial import DialledSocket, upgraded
 from lxdnode.node.wire.websocket import upgrade
+from tests.harness.steps import measured
 
 BEGIN, EMPTY, ONE_BYTE, END = b"\x02\x00", b"\x00\x00", b"\x00\x01x", b"\x80\x01x"
 """The frames of a binary message in parts."""
@@ -106,3 +107,10 @@ async def test_a_ping_of_ours_is_answered() -> None:
         with trio.fail_after(5):
             await (await upgrade(nursery, ours, "host", "/socket")).ping()
         nursery.cancel_scope.cancel()
+
+
+async def test_an_answer_of_blanks_that_end_badly_is_refused_at_once() -> None:
+    with measured() as steps, pytest.RaisesGroup(pytest.RaisesExc(NodeError, match="offers no websocket")):
+        async with dialled(b"HTTP/1.1 101 \r\na:" + b" " * 16000 + b"\0\r\n\r\n", accepts=False):
+            pass
+    assert steps.longest < 0.05
