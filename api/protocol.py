@@ -121,9 +121,7 @@ class Protocol(H11Protocol):
 
     async def _handle_events(self) -> None:
         while not isinstance(self.connection, H11WSConnection) and not self._accepted.closing:
-            if self._accepted.is_strangers:
-                async with self._app.turn:
-                    pass
+            await self._take_turn()
             try:
                 event = self.connection.next_event()
             except h11.RemoteProtocolError as error:
@@ -136,6 +134,11 @@ class Protocol(H11Protocol):
             await self._run_request(event)
         if not self._accepted.closing:
             await self._handle_messages()
+
+    async def _take_turn(self) -> None:
+        if self._accepted.is_strangers:
+            async with self._app.turn:
+                pass
 
     async def _handle_messages(self) -> None:
         """What a websocket brings. A client may send messages along with its request: they wait for the answer.
@@ -181,7 +184,10 @@ class Protocol(H11Protocol):
             self._bodiless = scope["method"] == "HEAD"
             # Quart runs it as an `HTTPRequest` (`api/app.py`), which calls `App.answer`.
             await self._app(cast(Any, scope), cast(Any, self._receive), cast(Any, self._respond))
-        await self._recycle()
+        if self._accepted.is_strangers and "transfer-encoding" in headers:
+            await self._recycle(0)  # Chunks and trailers are dear, and would be read out of turn.
+        else:
+            await self._recycle(DRAIN_BYTES)
 
     async def _create_websocket(self, request: h11.Request, scope: dict[str, Any]) -> None:
         """Answers a request for a websocket, here or on the member that has what it is about. Nobody needs compression
@@ -266,6 +272,8 @@ class Protocol(H11Protocol):
             elif isinstance(event, h11.Data):
                 return {"type": "http.request", "body": self._with_more(event), "more_body": True}
             elif isinstance(event, h11.EndOfMessage):
+                if self.connection.our_state is not h11.DONE:
+                    await self._take_turn()  # The body is decoded now, and its client has chosen the moment.
                 return {"type": "http.request", "body": b"", "more_body": False}
             elif event is h11.PAUSED:
                 # The next request has come already: its client is there, and reading on would only fill memory.
@@ -318,10 +326,10 @@ class Protocol(H11Protocol):
             response.headers["Connection"] = "close"  # Else a member would keep it for the request of another client.
             await self._send_whole(response)
 
-    async def _recycle(self) -> None:
-        """Makes the connection ready for the next request, or ends it."""
+    async def _recycle(self, left: int) -> None:
+        """Makes the connection ready for the next request, or ends it. `left`: as for `_drain`."""
         try:
-            if await self._drain():
+            if await self._drain(left):
                 self.connection.start_next_cycle()
                 self._ahead = None
                 self._accepted.end_request()
@@ -331,11 +339,10 @@ class Protocol(H11Protocol):
         self._accepted.cut_short = self.connection.their_state is h11.SEND_BODY
         self._accepted.end()
 
-    async def _drain(self) -> bool:
-        """Reads what the handler left of a small body; whether both sides are done."""
+    async def _drain(self, left: int) -> bool:
+        """Reads what the handler left of a body, up to so many bytes; whether both sides are done."""
         if self.connection.our_state is not h11.DONE or self.connection.they_are_waiting_for_100_continue:
             return False
-        left = DRAIN_BYTES
         with trio.move_on_after(DRAIN_SECONDS):
             while self.connection.their_state is h11.SEND_BODY and left > 0:
                 message = await self._receive()

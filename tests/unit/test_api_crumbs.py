@@ -12,6 +12,7 @@ from lxdnode.api.request import GUEST_LIMIT, Call
 from lxdnode.api.route import route
 from lxdnode.node.members.joiner import Joiner
 from tests.harness.api import alone, routes_of
+from tests.harness.loops import loop_runs
 from tests.harness.steps import EMPTY, WISH, measured
 
 
@@ -127,3 +128,35 @@ async def test_a_head_is_too_long_also_when_it_comes_in_one_piece(tmp_path: Path
     async with alone(tmp_path) as site:
         assert (await site.ask("GET", "/1.0", headers={"x": "y" * 65_000})).status == 200
         assert (await site.ask("GET", "/1.0", headers={"x": "y" * 66_000})).status == 431
+
+
+def posted(body: bytes, kind: bytes = b"json") -> bytes:
+    head = b"POST /join HTTP/1.1\r\nhost: l\r\ncontent-type: application/%s\r\ncontent-length: %d\r\n\r\n"
+    return head % (kind, len(body)) + body
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        posted(b'{"name":null,"address":"x","pools":[' + b"{}," * 10_000 + b"{}]}"),
+        posted(b"a=" + b"%41\xff" * 16_000, b"x-www-form-urlencoded"),
+        CHUNKED + b"0\r\na:" + b"b " * 30_000 + b"\r\n\r\n",
+    ],
+    ids=["json", "form", "trailer"],
+)
+async def test_strangers_whose_bodies_end_at_once_do_not_hold_the_others(tmp_path: Path, sent: bytes) -> None:
+    """Each has had its turn for the head, and keeps the last byte back."""
+
+    async def finish(stream: trio.abc.Stream) -> None:
+        await stream.send_all(sent[-1:] + b"GET / HTTP/1.0\r\n\r\n")
+        assert b"".join([data async for data in stream]).startswith(b"HTTP/1.1 4")
+        await stream.aclose()
+
+    async with alone(tmp_path, ROUTES) as site:
+        strangers = [await site.dial() for _ in range(100)]
+        for one in strangers:
+            await one.stream.send_all(sent[:-1])
+        await trio.testing.wait_all_tasks_blocked()
+        async with loop_runs(0.3), trio.open_nursery() as nursery:
+            for one in strangers:
+                nursery.start_soon(finish, one.stream)
