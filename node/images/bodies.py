@@ -25,6 +25,8 @@ Write = Callable[[str, bytes], Awaitable[None]]
 _MULTIPART = "multipart/form-data"
 _LIMIT = 1 << 20
 """Bytes that the decoder may keep without a part that they belong to: a server of images chooses what it sends."""
+_LONGEST_BOUNDARY = 70
+"""As RFC 2046 5.1.1 says. The decoder may compare all of it at each byte of a body."""
 _INVALID = "Invalid multipart image"
 
 
@@ -117,6 +119,8 @@ class _Parts:
     """The two parts as they come."""
 
     def __init__(self, boundary: str, write: Write) -> None:
+        if len(boundary) > _LONGEST_BOUNDARY:
+            raise Invalid(_INVALID)
         self._decoder = MultipartDecoder(boundary.encode(), max_form_memory_size=None)
         self._write = write
         self._left = list(PARTS)

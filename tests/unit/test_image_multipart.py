@@ -68,3 +68,11 @@ async def test_one_file_is_all_metadata_and_two_are_told_apart_however_they_are_
 async def test_what_is_no_image_in_two_parts_is_refused_and_never_kept(chunks: list[bytes]) -> None:
     with pytest.raises(Invalid, match="^Invalid multipart image$"):
         await receive(KIND, *chunks)
+
+
+async def test_a_boundary_has_seventy_characters_at_most() -> None:
+    """One of 60,000 dashes had taken 15 seconds for each read."""
+    body = part("metadata", b"one") + part("rootfs", b"two") + b"--XX--\r\n"
+    assert await receive(KIND + "X" * 68, body.replace(b"XX", b"X" * 70)) == await receive(KIND, body)
+    with pytest.raises(Invalid, match="^Invalid multipart image$"):
+        await receive(KIND + "X" * 69, body.replace(b"XX", b"X" * 71))
