@@ -26,7 +26,7 @@ async def inside(site: Site, pid: int, listeners: Guest | None = None) -> AsyncI
         lambda draft: draft.put(CONTAINERS, "id", Container(name="c", member=1)), author="test", request="TEST"
     )
     directory = site.node.directory / "devlxd"
-    running = SimpleNamespace(name="c", init=SimpleNamespace(pid=pid))
+    running = SimpleNamespace(name="c", init=SimpleNamespace(pid=pid, check=lambda: None))
     with listen(directory) as listening:
         live: Any = SimpleNamespace(listening=listening, running=running, guest=listeners or Guest())
         async with trio.open_nursery() as nursery:
