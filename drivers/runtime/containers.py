@@ -24,7 +24,16 @@ from lxdnode.drivers.runtime import checkpoint, precopy
 from lxdnode.drivers.runtime.configure import PAYLOAD, Configuration, group_names, render
 from lxdnode.drivers.runtime.criu_images import Pages
 from lxdnode.drivers.runtime.options import Subject
-from lxdnode.drivers.runtime.process import Process, children, parent, pids, start_time, waits_for_parent, words
+from lxdnode.drivers.runtime.process import (
+    Process,
+    children,
+    is_beside,
+    parent,
+    pids,
+    start_time,
+    waits_for_parent,
+    words,
+)
 from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.runtime.spawning import Spawner
 from lxdnode.drivers.runtime.stage import staged
@@ -61,6 +70,8 @@ class Running:
     stopped: Path
     started: int
     """The `start_time` of the monitor."""
+    is_hook: bool = False
+    """It had no init when it was found: `init` is what the monitor runs on the host before that, or after its end."""
     is_cut_short: bool = False
     """Its start has not come to its end: init may still have the host's root."""
 
@@ -184,7 +195,7 @@ class Running:
     @property
     def alive(self) -> bool:
         """Whether init lives, and may be worked with."""
-        return self.init.alive and not self.is_cut_short
+        return self.init.alive and not self.is_hook and not self.is_cut_short
 
 
 class Runtime:
@@ -317,13 +328,13 @@ class Runtime:
         try:
             if monitor is None or not _is_monitor(monitor.pid, name):
                 return None
-            started = start_time(monitor.pid) or 0
+            started, is_hook = start_time(monitor.pid) or 0, is_beside(pid, monitor.pid)
             groups = await trio.to_thread.run_sync(Groups, self.layout, monitor.pid, PAYLOAD)
         except (FileNotFoundError, ProcessLookupError):
             return None  # It has ended meanwhile.
         with contextlib.suppress(DriverError):  # The host is slow, or root inside holds it up: it goes on alone.
             await reach(name, groups.remember)
-        return Running(name, init, monitor, groups, stopped, started) if groups.name or init.alive else None
+        return Running(name, init, monitor, groups, stopped, started, is_hook) if groups.name or init.alive else None
 
 
 async def _comes_soon(event: trio.Event) -> bool:

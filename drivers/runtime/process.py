@@ -126,6 +126,12 @@ def children(pid: int) -> list[int]:
         return []
 
 
+def is_beside(pid: int, other: int) -> bool:
+    """Whether a process is among those of the host, and has the mounts of an `other` one. Both, since `raw.lxc` can
+    give an init the first. OSError when one is gone."""
+    return _is_of_host(pid) and Path(f"/proc/{pid}/ns/mnt").samefile(f"/proc/{other}/ns/mnt")
+
+
 def waits_for_parent(init: int, above: int) -> bool:
     """Whether all threads of an init are through, and it cannot end before its parent reaps something else: a second
     child, or a thread that has made the parent its tracer. Blocks as `start_time` does."""

@@ -186,3 +186,43 @@ def test_no_program_of_the_host_is_init(guest: Guest, outside: Outside) -> None:
     within(10, "it has tried", lambda: started.returncode or (guest.rootfs / "done").exists())
     assert Path(program).read_bytes()[:4] == b"\x7fELF"
     assert b"No such file or directory" in started.stderr
+
+
+@contextmanager
+def found_at_its_end(guest: Guest) -> Iterator[None]:
+    """The next daemon comes while a hook runs. That stands for ours, which takes a lent interface back."""
+    mark = guest.rootfs / "ending"
+    hook = f"lxc.hook.stop = timeout 60 sh -c 'touch $0; while test -e $0; do sleep 0.1; done' {mark}"
+    guest.server.patch(guest.url, {"config": {"raw.lxc": hook}})
+    guest.power("start")
+    init = guest.server.get(f"{guest.url}/state")["pid"]
+    guest.server.kill()
+    os.kill(init, signal.SIGKILL)
+    within(10, "the hook runs", mark.exists)
+    try:
+        guest.server.start().wait_ready(20)
+        yield
+    finally:
+        mark.unlink()
+    within(10, "it has ended", lambda: not (guest.server.directory / "devices/evil/plugged").exists())
+
+
+def test_the_files_of_a_hook_are_not_taken_for_those_of_init(guest: Guest, outside: Outside) -> None:
+    with found_at_its_end(guest):
+        assert guest.server.lxc("file", "pull", f"evil{outside.path}/secret", "-", check=False).stdout == b""
+    guest.power("start")
+
+
+def test_the_network_of_a_hook_is_not_taken_for_that_of_init(guest: Guest) -> None:
+    """The host lost the interface that had the name of a macvlan inside."""
+    link = [*host_of(guest.server).enter, "ip", "link"]
+    for name in ("spare", "uplink"):
+        subprocess.run([*link, "add", name, "type", "veth"], check=True)
+    guest.plug(
+        spare={"type": "nic", "nictype": "physical", "parent": "spare", "name": "spare"},
+        uplink={"type": "nic", "nictype": "macvlan", "parent": "uplink", "name": "uplink"},
+    )
+    with found_at_its_end(guest):
+        pass
+    for name in ("spare", "uplink"):
+        subprocess.run([*link, "del", name], check=True)

@@ -234,7 +234,8 @@ class Live:
         """Holds the network namespace of a container that has an interface of the host itself: it would be lost with
         the namespace, or come back under the container's name for it."""
         init, parts = self.running.init, (part for one in self.plugged.values() for part in one.parts)
-        if self.network is None and any(isinstance(part, Nic) and part.type == "phys" for part in parts):
+        has_lent = any(isinstance(part, Nic) and part.type == "phys" for part in parts)
+        if has_lent and self.network is None and not self.running.is_hook:
             look = partial(hold_namespace, init, "net")
             with suppress(OSError, DriverError):  # Init is ending, or root inside keeps us from it.
                 self.network = await open_files(init, look, lambda one: [one])
