@@ -89,6 +89,7 @@ async def attach(
         channel, pid = await spawner.open(
             "attach",
             *streams,
+            init.pidfd,
             path=str(directory),
             name=name,
             init=init.pid,

@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     Request = dict[str, Any]
     Answer = Callable[..., None]
 
-MOST_DESCRIPTORS = 4
-"""The channel, and standard input, output and error."""
+MOST_DESCRIPTORS = 5
+"""The channel, standard input, output and error, and the pidfd of init."""
 
 PATIENCE = 5
 """Seconds that a child which has run a command waits for another one."""
@@ -244,8 +244,10 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
     if (wanted := _namespaces(request["init"])) is None:
         raise ChildProcessError("its init has ended, or the first thread of that has")
     gate, opener = os.pipe()
-    pid = _enter(container, request | {"gate": gate, "dropped": _dropped(request["init"])}, descriptors, flags)
-    if _namespaces(pid) == wanted:
+    *streams, init = descriptors
+    pid = _enter(container, request | {"gate": gate, "dropped": _dropped(request["init"])}, streams, flags)
+    # Others can hold us up until init has ended, and take its number and the monitor's socket.
+    if _namespaces(pid) == wanted and not select.select([init], [], [], 0)[0]:
         os.write(opener, _GO)
     return pid
 

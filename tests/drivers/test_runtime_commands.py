@@ -10,6 +10,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.idmap import host_range
 from lxdnode.drivers.runtime import state
 from lxdnode.drivers.runtime.attach import attach
+from lxdnode.drivers.runtime.process import Process
 from lxdnode.drivers.runtime.terminal import open_terminal, resize
 
 from .conftest import RuntimeHost, within
@@ -41,6 +42,27 @@ async def test_a_command_that_has_not_the_namespaces_of_init_does_not_run(runtim
         init=other.init,
         groups=one.groups,
         configuration=runtime.directory / "c1.conf",
+        environment={},
+    )
+    os.close(null)
+    with command:
+        assert await command.wait() == 126
+
+
+class _SeenAlive(Process):
+    alive = True
+
+
+async def test_a_command_that_outwaits_init_does_not_run_with_the_next_of_its_number(runtime: RuntimeHost) -> None:
+    """An account of the host can hold it up, and take the socket and the number. A container stands for that one."""
+    ended, other = [await runtime.start(runtime.configure(name)) for name in ("c1", "c2")]
+    await ended.kill()
+    null = os.open(os.devnull, os.O_RDWR)
+    command = await attach(
+        *(runtime.containers.spawner, runtime.containers.directory, "c2", ["true"], (null, null, null)),
+        init=_SeenAlive(other.init.pid, os.dup(ended.init.pidfd)),
+        groups=other.groups,
+        configuration=runtime.directory / "c2.conf",
         environment={},
     )
     os.close(null)
