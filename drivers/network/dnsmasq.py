@@ -5,7 +5,6 @@ Owns its command line and files, and finding it again; refuses to know container
 import ipaddress
 import os
 import pwd
-import select
 import signal
 import struct
 from collections.abc import Iterable, Iterator, Mapping
@@ -136,26 +135,16 @@ def _all(session: int) -> list[int]:
     return found
 
 
-async def _end(found: int | None) -> None:
-    """Ends the process of a pidfd, and closes that."""
-    if found is None:
-        return
-    try:
-        with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(found, signal.SIGKILL)
-        await trio.lowlevel.wait_readable(found)
-    finally:
-        os.close(found)
+async def _end(found: process.Process | None) -> None:
+    if found is not None:
+        found.signal(signal.SIGKILL)
+        await found.wait()
 
 
 async def wait_end(directory: Path) -> None:
     """Returns when a network's dnsmasq has ended; at once when none runs."""
-    found = _open(directory)
-    if found is not None:
-        try:
-            await trio.lowlevel.wait_readable(found)
-        finally:
-            os.close(found)
+    if (found := _open(directory)) is not None:
+        await found.wait()
 
 
 def runs(directory: Path) -> bool:
@@ -251,8 +240,7 @@ def write_hosts(directory: Path, config: Mapping[str, str], hosts: Iterable[Host
             (folder / name).write_text(line)
             (folder / name).chmod(0o644)
     if (found := _open(directory)) is not None:
-        signal.pidfd_send_signal(found, signal.SIGHUP)
-        os.close(found)
+        found.signal(signal.SIGHUP)
 
 
 def host_files(config: Mapping[str, str], hosts: Iterable[Host]) -> dict[str, str]:
@@ -296,14 +284,11 @@ def _running(directory: Path, pid: int = 0) -> list[str] | None:
     return command if any(f"--pid-file={directory / name}" in command for name in (_PID_FILE, _LINK)) else None
 
 
-def _open(directory: Path, pid: int = 0) -> int | None:
-    """A pidfd of a network's dnsmasq that lives, for the caller to close, or None. `pid`: as for `_running`."""
+def _open(directory: Path, pid: int = 0) -> process.Process | None:
+    """A network's dnsmasq that lives, or None. `pid`: as for `_running`."""
     try:
-        found = os.pidfd_open(pid or _noted(directory / _LINK))
+        found = process.Process.open(pid or _noted(directory / _LINK))
     except (OSError, ValueError):
         return None
     # Looked at only now, when the number can no longer pass to another process unseen.
-    if _running(directory, pid) is None or select.select([found], [], [], 0)[0]:
-        os.close(found)
-        return None
-    return found
+    return found if found and _running(directory, pid) and found.alive else None

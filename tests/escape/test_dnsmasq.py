@@ -3,10 +3,12 @@
 import os
 import signal
 import subprocess
+import sys
 
 import pytest
 
 from tests.escape.conftest import Guest
+from tests.escape.test_inits import start_next_daemon
 from tests.escape.test_networks import inside
 from tests.harness.daemons import Daemon, within
 
@@ -45,3 +47,22 @@ def test_no_other_process_of_its_account_is_asked_for_its_command_line(server: D
         assert other.stdout is not None and other.stdout.readline()
         server.lxc("network", "set", "lxdbr0", "dns.domain", "third")
         assert other.communicate()[0] == b"alive\n"
+
+
+_CROWDED = """\
+import os, resource, sys
+resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
+for number in range(3, 1024):
+    os.dup2(2, number)
+os.execv(sys.argv[1], sys.argv[1:])
+"""
+
+
+def test_a_daemon_with_a_thousand_open_files_goes_on(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It ended at its next look at dnsmasq. Sixty containers take so many, or a dozen with connections to /dev/lxd."""
+    monkeypatch.setattr(guest.server, "program", [sys.executable, "-c", _CROWDED, *guest.server.program])
+    start_next_daemon(guest)
+    guest.power("start")
+    guest.server.lxc("network", "set", "lxdbr0", "dns.domain", "fourth")
+    guest.plug(further={"type": "nic", "nictype": "p2p"})
+    assert guest.run("udhcpc -n -q -t 3 -T 1 -i eth0 -s /bin/true")[0] == 0
