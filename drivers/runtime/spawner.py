@@ -247,9 +247,15 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
     *streams, init = descriptors
     pid = _enter(container, request | {"gate": gate, "dropped": _dropped(request["init"])}, streams, flags)
     # Others can hold us up until init has ended, and take its number and the monitor's socket.
-    if _namespaces(pid) == wanted and not select.select([init], [], [], 0)[0]:
+    if _namespaces(pid) == wanted and _lives(init):
         os.write(opener, _GO)
     return pid
+
+
+def _lives(pidfd: int) -> bool:
+    poll = select.poll()  # Not select(), which takes no descriptor above 1023.
+    poll.register(pidfd, select.POLLIN)
+    return not poll.poll(0)
 
 
 def _enter(container: Any, request: Request, descriptors: Sequence[int], flags: int) -> int:

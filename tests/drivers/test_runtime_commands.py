@@ -8,10 +8,11 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.idmap import host_range
-from lxdnode.drivers.runtime import state
+from lxdnode.drivers.runtime import spawning, state
 from lxdnode.drivers.runtime.attach import attach
 from lxdnode.drivers.runtime.process import Process
 from lxdnode.drivers.runtime.terminal import open_terminal, resize
+from lxdnode.node.containers.running.starting import raise_file_limit
 
 from .conftest import RuntimeHost, within
 
@@ -68,6 +69,15 @@ async def test_a_command_that_outwaits_init_does_not_run_with_the_next_of_its_nu
     os.close(null)
     with command:
         assert await command.wait() == 126
+
+
+async def test_a_command_runs_beside_a_thousand_others(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The spawner has a descriptor for each, and root inside chooses when his end. Here it has only the descriptors."""
+    await runtime.start(runtime.configure())
+    raise_file_limit()
+    monkeypatch.setattr(spawning, "_START", f"import os; [os.dup(2) for _ in range(1024)]; {spawning._START}")
+    async with spawning.open_spawner() as runtime.containers.spawner:
+        assert await runtime.run("c1", "true") == (0, "")
 
 
 async def test_a_command_gets_the_environment_given_and_nothing_else(runtime: RuntimeHost) -> None:
