@@ -322,6 +322,7 @@ def _become(request: Request) -> None:
 
 def _console(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
     """Opens the console of init and answers with its terminal, which lives until the channel is closed."""
+    threshold.refuse_false_monitors()
     container = _container(request)
     if not container.running:
         answer("error", "Container is not running")
@@ -353,6 +354,7 @@ def _let_go(master: int) -> None:
 def _group(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
     """Writes a file of a running container's control group, or what stands for it in version 2."""
     signal.alarm(request["seconds"])  # The rule may be unwanted by then.
+    threshold.refuse_false_monitors()
     if not _container(request).set_cgroup_item(request["file"], request["value"]):
         answer("error", f"liblxc did not set {request['file']} to {request['value']}")
     else:

@@ -1,12 +1,13 @@
 """The last step of a start, in which liblxc executes init. It has the host's control groups open until that is done, so
 the path of init or of its interpreter can lead by /proc/self/fd/N/.. to any program of the host.
-And the monitor's socket, which any account can reach.
+And the monitor's socket, which any account can reach, and take once the monitor has closed it.
 
-Owns the `execvp` and the `accept` that liblxc calls instead of libc's, as it has no hooks there; refuses to look at
-paths. It is part of the spawner and imports as little."""
+Owns the `execvp`, `accept` and `connect` that liblxc calls instead of libc's, as it has no hooks there; refuses to look
+at paths. It is part of the spawner and imports as little."""
 
 import _socket as socket
 import ctypes
+import errno
 import os
 import stat
 import sys
@@ -41,6 +42,15 @@ def _accept(listening: int, address: int, length: int) -> int:
     return connection
 
 
+def _connect(connection: int, address: int, length: int) -> int:
+    """Fails at the socket of a stranger as it does where nobody listens."""
+    status = int(_libc.connect(connection, ctypes.c_void_p(address), length))
+    if status == 0 and _user_at(connection) != 0:
+        ctypes.set_errno(errno.ECONNREFUSED)
+        return -1
+    return status
+
+
 def _user_at(connection: int) -> int:
     credentials = (ctypes.c_uint32 * 3)()  # pid, uid, gid
     size = ctypes.c_uint32(ctypes.sizeof(credentials))
@@ -55,6 +65,12 @@ def guard() -> None:
     number, pointer = ctypes.c_int, ctypes.c_void_p
     _replace("execvp", ctypes.CFUNCTYPE(number, pointer, pointer, use_errno=True)(_execute))
     _replace("accept", ctypes.CFUNCTYPE(number, number, pointer, pointer, use_errno=True)(_accept))
+
+
+def refuse_false_monitors() -> None:
+    """Has liblxc ask no stranger in this process: it works with whatever descriptor it is answered. OSError."""
+    number, pointer = ctypes.c_int, ctypes.c_void_p
+    _replace("connect", ctypes.CFUNCTYPE(number, number, pointer, number, use_errno=True)(_connect))
 
 
 def _replace(name: str, ours: "ctypes._CData") -> None:
