@@ -214,23 +214,19 @@ def test_a_backup_brings_no_crowd_of_nics(server: Daemon, files: bytes) -> None:
         server.ask("POST", URL, forged(files, "crowd", {"devices": nics}), HEADERS)
 
 
-def lines(hook: str) -> Iterator[dict[str, Any]]:
-    """Configurations that need nobody's trust, with a line of their own for LXC."""
-    nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}
-    yield {"config": {"environment.A": f"b{hook}"}}
-    yield {"config": {"volatile.eth0.name": f"eth0{hook}"}, "devices": {"eth0": nic}}
-
-
 @pytest.mark.parametrize("end", ["\n", "\r"])
 def test_a_value_is_no_line_of_the_configuration_of_lxc(
     server: Daemon, files: bytes, outside: Outside, end: str
 ) -> None:
     """LXC runs its hooks as root of the host."""
-    for container in lines(f"{end}lxc.hook.pre-start = /usr/bin/touch {outside.path}/evil{end}#"):
-        server.ask("POST", URL, forged(files, "hooked", container), HEADERS)
-        with pytest.raises(ApiError, match="line break"):
-            server.put(f"{URL}/hooked/state", {"action": "start"})
-        server.delete(f"{URL}/hooked")
+    hook = f"{end}lxc.hook.pre-start = /usr/bin/touch {outside.path}/evil{end}#"
+    config = {"environment.A": f"b{hook}", "volatile.eth0.name": f"eth0{hook}"}
+    devices = {"eth0": {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}}
+    server.ask("POST", URL, forged(files, "hooked", {"config": config, "devices": devices}), HEADERS)
+    assert server.get(f"{URL}/hooked")["config"]["volatile.eth0.name"] == "eth0"
+    with pytest.raises(ApiError, match="line break"):
+        server.put(f"{URL}/hooked/state", {"action": "start"})
+    server.delete(f"{URL}/hooked")
     assert outside.is_untouched()
 
 
