@@ -348,6 +348,8 @@ class World:
         """All faults end."""
         self.slow_disk, self.noise = 0.0, QUIET
         for member in self.members.values():
+            if member.disk.failing:
+                self.kill(member.number, power=False)  # it may hear of a failed sync only later, and rightly ends then
             member.disk.full = member.disk.failing = False
             member.disk.slowness = 1.0
         for number in self.members:
