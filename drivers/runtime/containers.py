@@ -313,6 +313,8 @@ class Runtime:
             async with slots:
                 if running := await self.hold(name, pid, stopped(name)):
                     found[name] = running
+                else:
+                    await _let_end(name, pid)
 
         async with trio.open_nursery() as nursery:
             for name, pid in await trio.to_thread.run_sync(lambda: list(self.scan())):
@@ -341,6 +343,17 @@ async def _comes_soon(event: trio.Event) -> bool:
     with trio.move_on_after(_KILL_PATIENCE):
         await event.wait()
     return event.is_set()
+
+
+async def _let_end(name: str, dead: int) -> None:
+    """Wakes the monitor of an init that has died during its start. It would keep the name from being used for ever."""
+    monitor = Process.open(parent(dead) or 0)
+    with contextlib.suppress(OSError), trio.move_on_after(_KILL_LIMIT):
+        while monitor and _is_monitor(monitor.pid, name) and monitor.alive:
+            with trio.move_on_after(_KILL_PATIENCE):
+                await monitor.wait()
+            if parent(dead) == monitor.pid:
+                _wake(monitor)
 
 
 def _wake(monitor: Process) -> None:

@@ -13,6 +13,7 @@ import pytest
 
 from lxdnode.drivers.host.cgroup import detect
 from lxdnode.drivers.runtime.containers import Runtime
+from lxdnode.drivers.runtime.process import Process, parent
 from lxdnode.drivers.runtime.spawning import Spawner
 from tests.cluster.conftest import host_of
 from tests.escape.conftest import Guest, Outside
@@ -111,3 +112,24 @@ def test_a_start_that_outlasts_its_daemon_is_ended(server: Daemon, guest: Guest,
         with open(guest.rootfs / "sys", "r+b", buffering=0):
             (guest.rootfs / "sys").unlink()
     guest.power("start")  # The host has its interface back.
+
+
+def test_a_start_whose_init_has_died_is_ended_by_the_next_daemon(server: Daemon, guest: Guest) -> None:
+    """Its monitor waited for ever, and no container of that name started. A backup can have init die that early, by a
+    small `limits.kernel.stack`."""
+    (guest.rootfs / "sys").rmdir()
+    os.mkfifo(guest.rootfs / "sys")
+    server.request("PUT", f"{guest.url}/state", {"action": "start"})
+    within(20, "it waits", lambda: waits_at_pipe(guest))
+    [(_, init)] = Runtime(Spawner(), detect(), server.directory / "containers").scan()
+    monitor = Process.open(parent(init) or 0)
+    assert monitor is not None
+    try:
+        os.kill(init, signal.SIGKILL)
+        (guest.rootfs / "sys").unlink()
+        server.kill()
+        server.start().wait_ready(20)
+        server.lxc("start", guest.name, timeout=15)
+        assert not monitor.alive
+    finally:
+        monitor.signal(signal.SIGKILL)
