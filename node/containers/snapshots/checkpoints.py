@@ -170,6 +170,8 @@ class Checkpoints:
 
 
 def _subject(live: Live, paths: Paths) -> Subject:
+    if not live.running.alive:  # What stands for its init may be a hook on the host.
+        raise DriverError(f"Container {live.running.name} is not running")
     mounts = [part.path for plugged in live.plugged.values() for part in plugged.parts if isinstance(part, Mount)]
     return Subject(live.running.init, live.running.groups, paths.configuration, mounts)
 
