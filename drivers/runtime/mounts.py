@@ -185,14 +185,12 @@ def _unmount(parent: int, name: str) -> None:
 
 def _inside(init: Process, work: Callable[[], object]) -> None:
     """Does `work` in the mount namespace of a process, in a thread that ends with it: no other work may be done in a
-    thread whose root has become the container's. Rejected: a child of the spawner (3 ms, and a protocol)."""
+    thread whose mounts have become the container's. Rejected: a child of the spawner (3 ms, and a protocol)."""
     failures: list[OSError] = []
 
     def enter() -> None:
         try:
-            if _libc.unshare(_CLONE_FS) or _libc.setns(namespace, _CLONE_NEWNS):
-                number = ctypes.get_errno()
-                raise OSError(number, os.strerror(number))
+            _enter(namespace)
             work()
         except OSError as error:
             failures.append(error)
@@ -203,3 +201,17 @@ def _inside(init: Process, work: Callable[[], object]) -> None:
         thread.join()
     if failures:
         raise failures[0]
+
+
+def _enter(namespace: int) -> None:
+    """Takes this thread into a mount namespace, with the root directory that it had: Python would import from the
+    container's, should it have to print a warning here."""
+    home = os.open("/", os.O_PATH | os.O_CLOEXEC)
+    try:
+        if _libc.unshare(_CLONE_FS) or _libc.setns(namespace, _CLONE_NEWNS):
+            number = ctypes.get_errno()
+            raise OSError(number, os.strerror(number))
+        os.fchdir(home)
+        os.chroot(".")
+    finally:
+        os.close(home)

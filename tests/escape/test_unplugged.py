@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.runtime.mounts import _inside
+from lxdnode.drivers.runtime.process import Process
 from tests.escape.conftest import Guest, Outside
 from tests.escape.test_commands import deaf_files, keeps_answering, mounts
 from tests.harness.daemons import ApiError, within
@@ -239,3 +241,12 @@ def test_files_that_never_answer_keep_no_node_of_a_profile(guest: Guest, profile
         guest.server.lxc("profile", "device", "remove", profile, "files")
         guest.server.lxc("profile", "device", "remove", profile, "stick")
         assert guest.run(": </kept")[0] != 0
+
+
+def test_the_thread_that_mounts_finds_the_modules_of_the_host(guest: Guest) -> None:
+    """Python collects garbage in any thread, and imports codecs to print what goes wrong in that."""
+    guest.power("start")
+    init, found = Process.open(guest.server.get(f"{guest.url}/state")["pid"]), list[bool]()
+    assert init is not None
+    _inside(init, lambda: found.append(os.access(os.__file__, os.R_OK)))
+    assert found == [True]
