@@ -236,6 +236,7 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
             os.close(file)
     # Among the container's processes its root could seize us before we are the command, with all that we have open.
     _libc.prctl(_PR_SET_DUMPABLE, 0)
+    threshold.refuse_false_monitors()  # One would choose the filter of seccomp, and by that open the gate.
     container = _container(request)
     container.load_config(request["configuration"])  # For the resource limits; a command works without them too.
     container.clear_config_item("lxc.environment")  # That of the start: a command has what is wanted now.
@@ -246,7 +247,7 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
     gate, opener = os.pipe()
     *streams, init = descriptors
     pid = _enter(container, request | {"gate": gate, "dropped": _dropped(request["init"])}, streams, flags)
-    # Others can hold us up until init has ended, and take its number and the monitor's socket.
+    # Others can hold us up until init has ended, and take its number.
     if _namespaces(pid) == wanted and _lives(init):
         os.write(opener, _GO)
     return pid

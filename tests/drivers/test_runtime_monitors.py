@@ -1,5 +1,6 @@
 """An account of the host takes the socket of a monitor that has ended, while a request is on its way there."""
 
+import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -11,6 +12,7 @@ import pytest
 import trio
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.runtime.attach import attach
 
 from .conftest import RuntimeHost
 
@@ -28,6 +30,30 @@ while True:
         socket.send_fds(asker, [head.pack(0, length, RUNNING)], [] if command == GET_STATE else [chosen])
         if data:
             asker.send(data[:8] + struct.pack("i", 1) + data[12:])  # A group of version 1.
+"""
+_SUPERVISOR = """
+import array, fcntl, os, socket, struct, sys
+os.setgroups([]), os.setgid(12345), os.setuid(12345)
+head, rules = struct.Struct("iiP"), os.memfd_create("rules")
+INIT, NAMESPACES, ITEM, LISTENER, RECEIVE, SEND = 4, 5, 7, 13, 0xC0502100, 0xC0182101
+os.write(rules, b"2\\ndenylist\\n[all]\\nread notify [2,2,SCMP_CMP_EQ]\\n")
+items = {b"lxc.seccomp.profile\\0": b"/proc/%d/fd/%d\\0" % (os.getpid(), rules), b"lxc.arch\\0": b"linux64\\0"}
+listening = socket.create_server("\\0" + sys.argv[1], family=socket.AF_UNIX)
+print(flush=True)
+while True:
+    asker, _ = listening.accept()
+    if not (asked := asker.recv(head.size)):
+        continue
+    command, length, _ = head.unpack(asked)
+    if command == LISTENER:
+        [calls] = socket.recv_fds(asker, 1, 1)[1]
+        asker.send(head.pack(0, 0, 0))
+        fcntl.ioctl(calls, SEND, fcntl.ioctl(calls, RECEIVE, bytes(80))[:8] + struct.pack("qii", 2, 0, 0))
+    elif command == ITEM:
+        value = items.get(asker.recv(length), b"0\\0")
+        asker.send(head.pack(0, len(value), 0) + value)
+    else:
+        asker.send(head.pack(0 if command in (INIT, NAMESPACES) else -38, 0, os.getpid() if command == INIT else 0))
 """
 
 
@@ -52,3 +78,27 @@ async def test_he_gives_the_daemon_no_file_for_a_console(runtime: RuntimeHost, c
     """The event loop would close it, and wait for ever for one of FUSE."""
     with pytest.raises(DriverError, match="not running"):
         await runtime.containers.spawner.ask("console", path=str(runtime.containers.directory), name="c1")
+
+
+async def test_he_has_no_command_run_as_root_of_the_host(runtime: RuntimeHost, nursery: trio.Nursery) -> None:
+    """He names its filter of seccomp, and by that answers its read at the gate. Another init stands for the one that
+    lived when the command was asked for."""
+    other, marker = await runtime.start(runtime.configure("c2")), runtime.directory / "marker"
+    argv = [sys.executable, "-c", _SUPERVISOR, runtime.containers.directory / "c1/command"]
+    account = await nursery.start(partial(trio.run_process, argv, stdout=subprocess.PIPE))
+    async with account.stdout:
+        assert await account.stdout.receive_some()
+    null = os.open(os.devnull, os.O_RDWR)
+    with suppress(DriverError):
+        command = await attach(
+            *(runtime.containers.spawner, runtime.containers.directory, "c1", ["/bin/touch", str(marker)]),
+            (null, null, null),
+            init=other.init,
+            groups=other.groups,
+            configuration=runtime.directory / "c2.conf",
+            environment={},
+        )
+        with command:
+            await command.wait()
+    os.close(null)
+    assert not marker.exists(), f"made by user {marker.stat().st_uid}"
