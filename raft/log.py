@@ -81,7 +81,7 @@ class Log:
         self.vouched = self._driver.removals.vouched  # whose key it is, as others say
         self._told = self._driver.journal.members.all
         self.past = Past(self._disk, self._driver.archive, self._workers[1], self._step_soon)
-        self._transport = Transport(self.identity, dial, self._receive, self._link, self._on_newer_epoch)
+        self._transport = Transport(self.identity, dial, self._receive, self._link, self._on_newer_epoch, self._is_gone)
         self.lateness = Lateness()
         self._wake, self._due = trio.Event(), trio.current_time()
         self._watchers: set[Watch] = set()
@@ -344,6 +344,9 @@ class Log:
         alone = journal.members.voters == (self.identity.member,)
         knows_all = core.established or self._driver.disk_full
         return not alone or (knows_all and core.applied == core.commit) or self._driver.halt.is_on
+
+    def _is_gone(self, member: int) -> bool:
+        return membership.is_removed(self.state, member)
 
     def _on_newer_epoch(self) -> None:
         self._driver.halt.supersede()

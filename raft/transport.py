@@ -162,6 +162,7 @@ class Transport:
         receive: Callable[[int, list[Message]], None],
         link: Callable[..., None],
         newer_epoch: Callable[[], None],
+        is_removed: Callable[[int], bool],
     ) -> None:
         """`newer_epoch` is called when another member says that the cluster has begun one."""
         self._identity = identity
@@ -169,6 +170,7 @@ class Transport:
         self._receive = receive
         self._link = link
         self._newer_epoch = newer_epoch
+        self._is_removed = is_removed
         self._links: dict[int, _Link] = {}
         self._gone: dict[int, trio.Event] = {}
         self._dialers: dict[int, trio.CancelScope] = {}
@@ -255,7 +257,8 @@ class Transport:
         if not messages:
             raise trio.BrokenResourceError("the other end closed the stream")
         theirs = messages[0]
-        if is_member and theirs.get("cluster") == own.cluster and theirs.get("epoch", 0) > own.epoch:
+        is_believed = is_member and not self._is_removed(member)  # it may have held back its hello until then
+        if is_believed and theirs.get("cluster") == own.cluster and theirs.get("epoch", 0) > own.epoch:
             self._newer_epoch()
         wanted = {"type": "hello", "cluster": own.cluster, "epoch": own.epoch, "member": member}
         for key, value in wanted.items():

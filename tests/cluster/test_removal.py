@@ -374,3 +374,30 @@ def test_a_removal_that_is_asked_of_a_daemon_that_starts_frees_the_addresses_in_
         within(5, "it can write", lambda: remover.request("PATCH", "/1.0/profiles/default", {})[0] == 200)
         remover.delete("/1.0/cluster/members/m3?force=1")
         within(15, "MAAS has forgotten it", lambda: known.devices == {})
+
+
+_GREET_LATE = """
+import msgspec, socket, ssl, sys
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+context.load_cert_chain(sys.argv[2] + "/server.crt", sys.argv[2] + "/server.key")
+context.set_alpn_protocols(["lxd-node-raft/1"])
+stream = context.wrap_socket(socket.create_connection((sys.argv[1], 8443)))
+hello = msgspec.msgpack.decode(stream.recv(65536)[4:])
+print(flush=True)
+body = msgspec.msgpack.encode(hello | {"epoch": msgspec.json.decode(input())})
+stream.sendall(len(body).to_bytes(4) + body)
+stream.recv(65536)
+"""
+
+
+@pytest.mark.parametrize("epoch", [b"999", b"null"])
+def test_a_hello_that_is_held_back_until_after_the_removal_stops_nobody(three: Cluster, epoch: bytes) -> None:
+    three[3].end()
+    arguments = three[1].address.partition(":")[0], str(three[3].directory)
+    argv = [*host_of(three[3]).enter, sys.executable, "-c", _GREET_LATE, *arguments]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as removed:
+        assert removed.stdout is not None and removed.stdout.readline()
+        three[1].delete("/1.0/cluster/members/m3?force=1")
+        removed.communicate(epoch, timeout=20)
+    three[1].post("/1.0/profiles", {"name": "after"})

@@ -20,7 +20,8 @@ class Side:
         self.received: list[Message] = []
         self.links: list[tuple[int, bool]] = []
         self.is_superseded = False
-        self.transport = Transport(Identity(cluster, 1, number), None, self._receive, self._link, self._superseded)
+        identity = Identity(cluster, 1, number)
+        self.transport = Transport(identity, None, self._receive, self._link, self._superseded, lambda _member: False)
 
     def _superseded(self) -> None:
         self.is_superseded = True
