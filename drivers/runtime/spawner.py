@@ -23,7 +23,7 @@ import sys
 
 import _lxc as lxc
 
-from lxdnode.drivers.runtime import surroundings, threshold
+from lxdnode.drivers.runtime import likeness, surroundings, threshold
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -40,9 +40,8 @@ PATIENCE = 5
 """Seconds that a child which has run a command waits for another one."""
 
 _TAKEN, _WAITS, _GONE = b"t", b"w", b"g"
-_PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_CAPBSET_READ, _PR_SET_CHILD_SUBREAPER = 1, 4, 23, 36
+_PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_CHILD_SUBREAPER = 1, 4, 36
 _CLONE3, _CLONE_INTO_CGROUP = 435, 1 << 33
-_NAMESPACES = ("user", "mnt", "pid", "net", "ipc", "uts", "cgroup")
 _GO = b"go"
 _NOT_RUN = 126
 _PTRACE_DETACH = 17
@@ -58,6 +57,10 @@ def main() -> None:
     surroundings.take()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel reaps our children: we never wait.
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C in the daemon's terminal is the daemon's affair.
+    try:  # noqa: SIM105 - an import less
+        threshold.refuse_false_monitors()  # Once for all children.
+    except OSError:
+        pass  # Each tries again, and fails its request with these words.
     gc.freeze()  # A collection in a child would write to, and so copy, every page that it shares with us.
     own = os.getpid()
     poll = select.poll()
@@ -132,6 +135,7 @@ def _has_children() -> bool:
 
 
 def _container(request: Request) -> Any:
+    threshold.refuse_false_monitors()
     return lxc.Container(request["name"], request["path"])
 
 
@@ -236,27 +240,20 @@ def _start_command(request: Request, descriptors: Sequence[int], inside: bool) -
             os.close(file)
     # Among the container's processes its root could seize us before we are the command, with all that we have open.
     _libc.prctl(_PR_SET_DUMPABLE, 0)
-    threshold.refuse_false_monitors()  # One would choose the filter of seccomp, and by that open the gate.
     container = _container(request)
     container.load_config(request["configuration"])  # For the resource limits; a command works without them too.
     container.clear_config_item("lxc.environment")  # That of the start: a command has what is wanted now.
     # Else liblxc asks the container's /proc whether a filter is needed, and root inside can have that say no.
     container.set_config_item("lxc.seccomp.allow_nesting", "1")
-    if (wanted := _namespaces(request["init"])) is None:
+    if (wanted := likeness.namespaces(request["init"])) is None:
         raise ChildProcessError("its init has ended, or the first thread of that has")
     gate, opener = os.pipe()
     *streams, init = descriptors
-    pid = _enter(container, request | {"gate": gate, "dropped": _dropped(request["init"])}, streams, flags)
+    pid = _enter(container, request | {"gate": gate, "dropped": likeness.dropped(request["init"])}, streams, flags)
     # Others can hold us up until init has ended, and take its number.
-    if _namespaces(pid) == wanted and _lives(init):
+    if likeness.namespaces(pid) == wanted and likeness.lives(init):
         os.write(opener, _GO)
     return pid
-
-
-def _lives(pidfd: int) -> bool:
-    poll = select.poll()  # Not select(), which takes no descriptor above 1023.
-    poll.register(pidfd, select.POLLIN)
-    return not poll.poll(0)
 
 
 def _enter(container: Any, request: Request, descriptors: Sequence[int], flags: int) -> int:
@@ -280,24 +277,6 @@ def _enter(container: Any, request: Request, descriptors: Sequence[int], flags: 
     return pid
 
 
-def _namespaces(pid: int) -> list[str] | None:
-    """Those of a process; None once its first thread has ended.
-
-    liblxc leaves out each one that it does not find of init. The command would have those of the host, among processes
-    of the container that can seize it."""
-    try:
-        return [os.readlink(f"/proc/{pid}/ns/{kind}") for kind in _NAMESPACES]  # noqa: PTH115 - an import less
-    except FileNotFoundError:
-        return None
-
-
-def _dropped(init: int) -> list[int]:
-    """The capabilities that an init cannot have. liblxc drops only those that the container's /proc says there are."""
-    with open(f"/proc/{init}/status", "rb") as status:
-        kept = next(int(line.split()[1], 16) for line in status if line.startswith(b"CapBnd:"))
-    return [number for number in range(64) if not kept >> number & 1 and _libc.prctl(_PR_CAPBSET_READ, number) >= 0]
-
-
 def _become(request: Request) -> None:
     """Becomes the command, in its directory, once a word by the gate says that it has the namespaces of init.
 
@@ -309,7 +288,7 @@ def _become(request: Request) -> None:
     try:
         surroundings.close_all_but(request["gate"])
         if os.read(request["gate"], len(_GO)):
-            if any(_libc.prctl(_PR_CAPBSET_READ, number) == 1 for number in request["dropped"]):
+            if likeness.has_any(request["dropped"]):
                 raise PermissionError("it would have capabilities that init has not: start the container again")
             _libc.chdir(os.fsencode(request["directory"]))  # Where it cannot, it stays in `/`, as with LXD.
             status = lxc.attach_run_command((request["command"][0], request["command"]))
@@ -323,7 +302,6 @@ def _become(request: Request) -> None:
 
 def _console(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
     """Opens the console of init and answers with its terminal, which lives until the channel is closed."""
-    threshold.refuse_false_monitors()
     container = _container(request)
     if not container.running:
         answer("error", "Container is not running")
@@ -355,7 +333,6 @@ def _let_go(master: int) -> None:
 def _group(request: Request, descriptors: Sequence[int], answer: Answer) -> None:
     """Writes a file of a running container's control group, or what stands for it in version 2."""
     signal.alarm(request["seconds"])  # The rule may be unwanted by then.
-    threshold.refuse_false_monitors()
     if not _container(request).set_cgroup_item(request["file"], request["value"]):
         answer("error", f"liblxc did not set {request['file']} to {request['value']}")
     else:

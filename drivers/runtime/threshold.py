@@ -16,7 +16,7 @@ _DESCRIPTORS = range(3, 256)
 """liblxc begins with none, and opens at most four for each hierarchy of control groups."""
 _READ, _WRITE = 1, 2
 _libc = ctypes.CDLL(None, use_errno=True)
-_kept: list[object] = []
+_kept: dict[str, object] = {}
 """What liblxc calls: Python would free it."""
 
 
@@ -68,15 +68,18 @@ def guard() -> None:
 
 
 def refuse_false_monitors() -> None:
-    """Has liblxc ask no stranger in this process: it works with whatever descriptor it is answered. OSError."""
+    """Has liblxc ask no stranger in this process and its forks. It believes whatever descriptors, namespaces and
+    filter of seccomp it is answered. OSError."""
     number, pointer = ctypes.c_int, ctypes.c_void_p
     _replace("connect", ctypes.CFUNCTYPE(number, number, pointer, number, use_errno=True)(_connect))
 
 
 def _replace(name: str, ours: "ctypes._CData") -> None:
-    _kept.append(ours)
+    if name in _kept:
+        return
     entry, protection = _find(name)
     _protect(entry, _READ | _WRITE)
+    _kept[name] = ours
     ctypes.c_void_p.from_address(entry).value = ctypes.cast(ours, ctypes.c_void_p).value
     _protect(entry, protection)
 
