@@ -265,7 +265,7 @@ class Driver:
         self.reads.forget(member)
         # Nor is a question answered that is still unread: who has started anew would take it for the answer to a later
         # one, and read what is old.
-        unread = [(one, message) for one, message in self.inbox if (one, message["type"]) != (member, "barrier")]
+        unread = [(one, message) for one, message in self.inbox if (one, message.get("type")) != (member, "barrier")]
         self.inbox = deque(unread)
         self.missing = self._find_missing()
         if up:

@@ -63,15 +63,19 @@ class _Frames:
         self._at_once = min(limit, 256 * 1024)  # all frames of one read are decoded in one step of the loop
         self._data = bytearray()
 
-    async def read(self, silence: trio.CancelScope | None = None) -> list[Message]:
+    async def read(
+        self, silence: trio.CancelScope | None = None, is_late: Callable[[], bool] = lambda: False
+    ) -> list[Message]:
         """All messages that one read completed; none at the end of the stream. `silence` ends when nothing came for
-        SILENCE seconds: a long message on a slow link is none."""
+        SILENCE seconds: a long message on a slow link is none. What comes when it `is_late` breaks the stream."""
         while True:
             if silence is not None:
                 silence.deadline = trio.current_time() + SILENCE
             received = await self._stream.receive_some(self._at_once)
             if not received:
                 return []
+            if is_late():
+                raise trio.BrokenResourceError("the other end was removed meanwhile")
             self._data += received
             if messages := self._cut():
                 return messages
@@ -253,12 +257,12 @@ class Transport:
         frames = _Frames(stream, FRAME_LIMIT if is_member else HELLO_LIMIT)
         with trio.fail_after(CONNECT):
             await stream.send_all(encode(hello))
-            messages = await frames.read()
+            # It can hold back its hello until it is removed. An honest one dials again, and is dismissed.
+            messages = await frames.read(is_late=lambda: is_member and self._is_removed(member))
         if not messages:
             raise trio.BrokenResourceError("the other end closed the stream")
         theirs = messages[0]
-        is_believed = is_member and not self._is_removed(member)  # it may have held back its hello until then
-        if is_believed and theirs.get("cluster") == own.cluster and theirs.get("epoch", 0) > own.epoch:
+        if is_member and theirs.get("cluster") == own.cluster and theirs.get("epoch", 0) > own.epoch:
             self._newer_epoch()
         wanted = {"type": "hello", "cluster": own.cluster, "epoch": own.epoch, "member": member}
         for key, value in wanted.items():

@@ -385,19 +385,21 @@ context.set_alpn_protocols(["lxd-node-raft/1"])
 stream = context.wrap_socket(socket.create_connection((sys.argv[1], 8443)))
 hello = msgspec.msgpack.decode(stream.recv(65536)[4:])
 print(flush=True)
-body = msgspec.msgpack.encode(hello | {"epoch": msgspec.json.decode(input())})
-stream.sendall(len(body).to_bytes(4) + body)
+changes, *more = msgspec.json.decode(input())
+bodies = map(msgspec.msgpack.encode, [hello | {"member": hello["to"], "to": hello["member"]} | changes, *more])
+stream.sendall(b"".join(len(body).to_bytes(4) + body for body in bodies))
 stream.recv(65536)
 """
 
 
-@pytest.mark.parametrize("epoch", [b"999", b"null"])
-def test_a_hello_that_is_held_back_until_after_the_removal_stops_nobody(three: Cluster, epoch: bytes) -> None:
+@pytest.mark.parametrize("said", [b'[{"epoch": 999}]', b'[{"epoch": null}]', b"[{}, {}]"])
+def test_a_hello_that_is_held_back_until_after_the_removal_stops_nobody(three: Cluster, said: bytes) -> None:
+    """`said`: what is wrong in the hello, and the messages behind it."""
     three[3].end()
     arguments = three[1].address.partition(":")[0], str(three[3].directory)
     argv = [*host_of(three[3]).enter, sys.executable, "-c", _GREET_LATE, *arguments]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as removed:
         assert removed.stdout is not None and removed.stdout.readline()
         three[1].delete("/1.0/cluster/members/m3?force=1")
-        removed.communicate(epoch, timeout=20)
+        removed.communicate(said, timeout=20)
     three[1].post("/1.0/profiles", {"name": "after"})

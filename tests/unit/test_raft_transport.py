@@ -19,9 +19,12 @@ class Side:
     def __init__(self, number: int, cluster: str = "c") -> None:
         self.received: list[Message] = []
         self.links: list[tuple[int, bool]] = []
-        self.is_superseded = False
+        self.is_superseded = self.has_removed = False
         identity = Identity(cluster, 1, number)
-        self.transport = Transport(identity, None, self._receive, self._link, self._superseded, lambda _member: False)
+        self.transport = Transport(identity, None, self._receive, self._link, self._superseded, self._is_removed)
+
+    def _is_removed(self, member: int) -> bool:
+        return self.has_removed
 
     def _superseded(self) -> None:
         self.is_superseded = True
@@ -242,6 +245,22 @@ async def test_who_was_removed_does_not_hold_up_the_others() -> None:
         nursery.start_soon(theirs.send_all, dear)
         with pytest.raises(trio.BrokenResourceError, match="a frame of"):
             await Side(1).transport.dismiss(ours, 2, {"type": "removed"})
+
+
+async def test_nor_by_a_hello_whose_end_it_holds_back_until_then() -> None:
+    one, (ours, theirs) = Side(1), _pair()
+    dear = encode({"type": [[]] * 4_000_000})
+
+    async def greet() -> None:
+        await theirs.send_all(dear[:-1])
+        await trio.testing.wait_all_tasks_blocked()
+        one.has_removed = True
+        await theirs.send_all(dear[-1:])
+
+    async with loop_runs(), trio.open_nursery() as nursery:
+        nursery.start_soon(greet)
+        with pytest.raises(BROKEN):
+            await one.transport.serve(ours, 2)
 
 
 async def test_nor_by_many_small_frames_behind_its_hello_on_many_streams() -> None:
