@@ -33,7 +33,7 @@ async def send(volume: Path, socket: Socket, *, is_last: bool) -> None:
 async def receive(peers: Peers, member: int, id: str, volume: Path, *, is_last: bool) -> None:
     """Makes a volume equal to that of a container which another member sends. DriverError or NodeError."""
     path = f"/internal/containers/{quote(id, safe='')}/files?last={int(is_last)}"
-    async with upgraded(await peers.connect(member), path) as socket:
+    async with peers.connected(member) as stream, upgraded(stream, path) as socket:
         await rsync.receive(volume, Files(socket), features=features(is_last))
 
 
