@@ -3,6 +3,7 @@
 Owns the steps of this side and the note that tells whom to ask; why they are safe stands in raft/DESIGN.md ("A member
 that lost its log"). A server that stands alone refuses to start: nobody else has what it lost."""
 
+from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -18,8 +19,9 @@ from lxdnode.node.durable import Notes
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.peers import dial_member, dial_raft
 from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.members.rules import is_clustered, members
-from lxdnode.node.store.documents import View
+from lxdnode.node.members.rules import find_member, is_clustered, members, set_phase
+from lxdnode.node.store.documents import Draft, View
+from lxdnode.node.store.store import Store
 from lxdnode.node.wire import keypair
 from lxdnode.node.wire.http import request
 from lxdnode.raft.journal import Identity
@@ -88,6 +90,27 @@ def place_of(notes: Notes) -> Place | None:
     place = notes.get(KIND, NAME, Place)
     others = [one for one in place.members if one.number != place.identity.member] if place else []
     return replace(place, members=others) if place and others else None
+
+
+async def stay_member(store: Store, own: Log) -> None:
+    """Says that this member has its store whenever it is recorded as lost, until cancelled. All others were asked to
+    record that, and one that was held up may do so after this member's return."""
+
+    def is_learner(view: View) -> bool:
+        found = find_member(view, own.identity.member)
+        return found is not None and found.phase == "learner"
+
+    def rule(draft: Draft) -> None:
+        if is_learner(draft):
+            set_phase(draft, own.identity.member, "member")
+
+    async with own.watch(MEMBERS.name) as changes:
+        while True:
+            while not is_learner(View(own.state)):
+                await anext(changes)
+            with suppress(NodeError):
+                await store.transact(rule, author="daemon", request="store whole")
+            await trio.sleep(AGAIN)
 
 
 class Removed(Exception):

@@ -1,0 +1,55 @@
+"""What members ask of each other may be carried out long after it was needed: one of them was held up."""
+
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.test_votes import voters
+from tests.harness.daemons import Cluster, Daemon, within
+
+pytestmark = pytest.mark.slow
+
+_PROGRAM = """
+import os, trio
+from lxdnode.node import cli
+from lxdnode.node.cluster.membership import Membership
+def held(step):
+    async def late(*arguments):
+        while os.path.exists(os.environ["LXD_DIR"] + ".held"):
+            await trio.sleep(0.05)
+        answer = await step(*arguments)
+        print("done late", flush=True)
+        return answer
+    return late
+Membership.refetch = held(Membership.refetch)
+cli.main()
+"""
+
+
+@contextmanager
+def _held(member: Daemon) -> Iterator[None]:
+    """A member does a step that it begins in the block only after that."""
+    within(15, "all three vote", lambda: len(voters(member)) == 3)
+    member.end()
+    member.program = [sys.executable, "-c", _PROGRAM]
+    member.start().wait_ready()
+    (flag := Path(f"{member.directory}.held")).touch()
+    try:
+        yield
+    finally:
+        flag.unlink()
+    within(10, "the step is done", lambda: "done late" in member.output())
+
+
+def test_a_member_votes_again_whose_loss_is_recorded_after_its_return(cluster: Cluster) -> None:
+    _first, slow, lost = cluster.members
+    with _held(slow):
+        lost.kill()
+        shutil.rmtree(lost.directory / "raft")
+        lost.start().wait_ready(40)
+        within(15, "it votes", lambda: len(voters(slow)) == 3)
+    within(10, "it votes again", lambda: len(voters(slow)) == 3)
