@@ -23,6 +23,8 @@ from lxdnode.raft.log import Log
 
 logger = structlog.get_logger(__name__)
 _DEPARTURES = "departures"
+_HEAR = 3.0
+"""Seconds in which a member that is asked to leave must hear of its removal by the log. Else it leaves when it does."""
 
 
 class _Emptying(msgspec.Struct):
@@ -59,11 +61,20 @@ class Departure:
         something that nobody else has."""
         async with self._node.locks.hold("cluster", "leave"):
             # Who removed this member asks it to leave, and the others' logs tell it as well.
-            if not rules.is_clustered(self._node.store.view()):
+            if not rules.is_clustered(self._node.store.view()) or not await self._is_taken_out():
                 return
             if kept := await self._held():
                 raise NodeError(f"This server keeps what only it has: {', '.join(kept)}")
             await self._empty()
+
+    async def _is_taken_out(self) -> bool:
+        """Whether the log says so too: a request may come after this server has left by itself, and joined again."""
+        log, found = self._node.log, rules.find_member(self._node.store.view(), self._node.member)
+        if found is not None and found.phase == "leaving":
+            return True
+        with trio.move_on_after(_HEAR):
+            await log.until(lambda: log.is_removed)
+        return log.is_removed
 
     async def leave(self) -> None:
         """Makes this server, which the cluster goes on without, one of its own with all that it has. Invalid for a

@@ -3,6 +3,7 @@
 import shutil
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -17,6 +18,7 @@ _PROGRAM = """
 import os, trio
 from lxdnode.node import cli
 from lxdnode.node.cluster.membership import Membership
+from lxdnode.node.cluster.removals import Removals
 def held(step):
     async def late(*arguments):
         while os.path.exists(os.environ["LXD_DIR"] + ".held"):
@@ -26,6 +28,7 @@ def held(step):
         return answer
     return late
 Membership.refetch = held(Membership.refetch)
+Removals._tell_reset = held(Removals._tell_reset)
 cli.main()
 """
 
@@ -53,3 +56,12 @@ def test_a_member_votes_again_whose_loss_is_recorded_after_its_return(cluster: C
         lost.start().wait_ready(40)
         within(15, "it votes", lambda: len(voters(slow)) == 3)
     within(10, "it votes again", lambda: len(voters(slow)) == 3)
+
+
+def test_a_server_that_has_joined_again_is_not_reset_for_its_removal_of_before(cluster: Cluster) -> None:
+    _first, slow, removed = cluster.members
+    with ThreadPoolExecutor() as threads, _held(slow):
+        threads.submit(slow.delete, f"/1.0/cluster/members/{removed.name}")
+        within(20, "it has left by itself", lambda: not removed.get("/1.0/cluster")["enabled"])
+        cluster.join(removed)
+    assert removed.get("/1.0/cluster")["enabled"]
