@@ -23,7 +23,7 @@ from lxdnode.node.cluster.nouns import Nouns
 from lxdnode.node.cluster.refetch import Refetching
 from lxdnode.node.cluster.removals import Removals
 from lxdnode.node.cluster.sessions import Sessions
-from lxdnode.node.errors import Invalid, NodeError
+from lxdnode.node.errors import Invalid, NodeError, NotFound, Unavailable
 from lxdnode.node.members import rules
 from lxdnode.node.members.callers import Peer
 from lxdnode.node.members.joiner import Joiner
@@ -155,9 +155,12 @@ class Membership:
     async def refetch(self, number: int) -> Refetching:
         """Records that a member lost its store; it may begin anew from what is answered on."""
         node = self._node
-        await node.store.transact(
-            lambda draft: rules.forget_vote(draft, number), author=f"member:{number}", request="store lost"
-        )
+        try:
+            await node.store.transact(
+                lambda draft: rules.forget_vote(draft, number), author=f"member:{number}", request="store lost"
+            )
+        except NotFound as error:  # It would give up for good, and may have joined again under another number.
+            raise Unavailable(f"{error}; ask again") from error
         identity = msgspec.structs.replace(node.log.identity, member=number)
         others = [one for one in rules.members(node.store.view()) if one.number != number]
         return Refetching(identity, node.log.status().term, node.log.state.index, neighbours(others))

@@ -21,6 +21,7 @@ from lxdnode.node.cluster.membership import Membership
 from lxdnode.node.cluster.removals import Removals
 def held(step):
     async def late(*arguments):
+        print("begun early", flush=True)
         while os.path.exists(os.environ["LXD_DIR"] + ".held"):
             await trio.sleep(0.05)
         answer = await step(*arguments)
@@ -65,3 +66,20 @@ def test_a_server_that_has_joined_again_is_not_reset_for_its_removal_of_before(c
         within(20, "it has left by itself", lambda: not removed.get("/1.0/cluster")["enabled"])
         cluster.join(removed)
     assert removed.get("/1.0/cluster")["enabled"]
+
+
+def test_a_lost_store_is_fetched_though_a_member_knows_the_server_by_its_number_of_before(cluster: Cluster) -> None:
+    first, away, lost = cluster.members
+    with _held(away):
+        away.end()
+        first.delete(f"/1.0/cluster/members/{lost.name}")
+        cluster.join(lost)
+        within(15, "all three vote again", lambda: len(voters(first)) == 3)
+        lost.kill()
+        first.end()
+        shutil.rmtree(lost.directory / "raft")
+        lost.start()
+        away.start()
+        within(20, "it is asked before it has caught up", lambda: "begun early" in away.output())
+        first.start().wait_ready()
+    lost.wait_ready()
