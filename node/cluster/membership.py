@@ -155,10 +155,17 @@ class Membership:
     async def refetch(self, number: int) -> Refetching:
         """Records that a member lost its store; it may begin anew from what is answered on."""
         node = self._node
+
+        def rule(draft: Draft) -> None:
+            # This may come after its return. The change is in force at once, also when nobody is left to commit it.
+            heard, voters = node.members.reachable(), set(node.log.status().members.voters)
+            staying = voters - {number}
+            if number in heard & voters and 2 * len(staying & heard) <= len(staying):
+                raise Unavailable(f"no majority is there without the vote of member {number}; ask again")
+            rules.forget_vote(draft, number)
+
         try:
-            await node.store.transact(
-                lambda draft: rules.forget_vote(draft, number), author=f"member:{number}", request="store lost"
-            )
+            await node.store.transact(rule, author=f"member:{number}", request="store lost")
         except NotFound as error:  # It would give up for good, and may have joined again under another number.
             raise Unavailable(f"{error}; ask again") from error
         identity = msgspec.structs.replace(node.log.identity, member=number)

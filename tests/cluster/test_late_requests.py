@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.test_votes import voters
+from lxdnode.node.members.members import REACHABLE
+from tests.cluster.test_votes import silence, voters
 from tests.harness.daemons import Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
@@ -24,9 +25,10 @@ def held(step):
         print("begun early", flush=True)
         while os.path.exists(os.environ["LXD_DIR"] + ".held"):
             await trio.sleep(0.05)
-        answer = await step(*arguments)
-        print("done late", flush=True)
-        return answer
+        try:
+            return await step(*arguments)
+        finally:
+            print("done late", flush=True)
     return late
 Membership.refetch = held(Membership.refetch)
 Removals._tell_reset = held(Removals._tell_reset)
@@ -83,3 +85,18 @@ def test_a_lost_store_is_fetched_though_a_member_knows_the_server_by_its_number_
         within(20, "it is asked before it has caught up", lambda: "begun early" in away.output())
         first.start().wait_ready()
     lost.wait_ready()
+
+
+def test_a_loss_that_is_told_late_takes_no_vote_that_the_majority_needs(cluster: Cluster) -> None:
+    first, slow, lost = cluster.members
+    with _held(slow):
+        lost.kill()
+        shutil.rmtree(lost.directory / "raft")
+        lost.start().wait_ready(40)
+        within(15, "it votes", lambda: len(voters(slow)) == 3)
+        first.kill()
+        within(10, "it is missed", lambda: silence(slow, first) > REACHABLE)
+        while cluster.leader() is lost:  # Who leads keeps its vote anyway.
+            lost.end()
+            lost.start().wait_ready()
+    within(10, "two of three take changes", lambda: slow.post("/1.0/profiles", {"name": "after"}) or True)
