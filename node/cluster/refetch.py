@@ -110,7 +110,7 @@ async def stay_member(store: Store, own: Log) -> None:
                 await anext(changes)
             with suppress(NodeError):
                 await store.transact(rule, author="daemon", request="store whole")
-            await trio.sleep(AGAIN)
+            await trio.sleep(AGAIN)  # Else a refusal would be asked for again at once.
 
 
 class Removed(Exception):

@@ -62,7 +62,7 @@ class Client:
         """Types until the client has taken nothing for some seconds; returns what is left."""
         rest = memoryview(data)
         os.set_blocking(self._ours, False)
-        while rest and select.select([], [self._ours], [], patience)[1]:  # noqa: TID251
+        while rest and select.select([], [self._ours], [], patience)[1]:  # noqa: TID251 - few files are open
             rest = rest[os.write(self._ours, rest) :]
         os.set_blocking(self._ours, True)
         return bytes(rest)

@@ -192,7 +192,7 @@ def test_a_file_that_opens_too_late_does_not_stay_open(guest: Guest, monkeypatch
             with watched(file, _FAN_CLOSE) as closed:
                 with watched(file, _FAN_OPEN_PERM):
                     assert b"has not answered" in server.request(method, f"{guest.url}/files?path=/slow", b"", {})[2]
-                assert select.select([closed], [], [], 10)[0]  # noqa: TID251
+                assert select.select([closed], [], [], 10)[0]  # noqa: TID251 - few files are open
     finally:
         monkeypatch.undo()
         server.end()

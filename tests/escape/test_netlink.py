@@ -33,7 +33,7 @@ def _forged(guest: Guest, message: bytes) -> Iterator[None]:
     with subprocess.Popen(command, stdout=subprocess.PIPE) as forger:
         try:
             assert forger.stdout is not None
-            while not select.select([forger.stdout], [], [], 0)[0]:  # noqa: TID251
+            while not select.select([forger.stdout], [], [], 0)[0]:  # noqa: TID251 - few files are open
                 guest.server.get(f"{guest.url}/state")
             assert forger.stdout.readline()
             yield
