@@ -20,7 +20,7 @@ from lxdnode.node.members.rules import is_clustered
 from lxdnode.node.node import Node
 from lxdnode.node.storage import rules, volume_rules
 from lxdnode.node.storage.pools import Pools
-from lxdnode.node.storage.records import KIND, NOUN, POOLS, Pool
+from lxdnode.node.storage.records import KIND, NOUN, POOLS, Pool, on_host
 from lxdnode.node.storage.volume_snapshots import check_owners, is_being_restored
 
 logger = structlog.get_logger(__name__)
@@ -101,6 +101,20 @@ class Shared:
                 for owner, id in found.items():
                     if owner != self._node.member:
                         await self._fetch(pool_id, owner, id)
+                    else:
+                        await self._take_back(id)
+
+    async def _take_back(self, id: str) -> None:
+        """Has a volume in use again that was given up for a member which never took it: that one may have died."""
+        pool, volume = volume_rules.locate(self._node.store.view(), id)
+        driver = self._pools.driver(pool)
+        if driver.path(on_host(volume)).exists():
+            return
+        async with self._node.locks.hold(id, "move"):
+            view = self._node.store.view()
+            _pool, volume = volume_rules.locate_own(view, id, self._node.member)
+            for one in volume_rules.with_snapshots(view, id, volume):
+                await driver.make_ready(one)
 
     async def _fetch(self, pool_id: str, owner: int, id: str) -> None:
         async with self._node.locks.hold(id, "move"):

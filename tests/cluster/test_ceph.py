@@ -200,6 +200,32 @@ def test_a_custom_volume_goes_where_it_is_used(pool: Place) -> None:
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
 
 
+def test_a_volume_that_was_given_up_in_vain_is_of_use_where_it_is(pool: Place) -> None:
+    pool.one.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
+    place = pool.one.mounted / "storage-pools/shared/custom/default_data"
+    (place / "note").write_text("kept")
+    blocker = pool.two.mounted / "storage-pools/shared/custom/default_data"
+    blocker.parent.mkdir(exist_ok=True)
+    blocker.touch()  # The second member cannot mount it.
+
+    def use(member: Daemon, name: str) -> None:
+        create(member, "default", name, pool.fingerprint)
+        url, disk = f"/1.0/containers/{name}", {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}
+        member.patch(url, {"devices": member.get(url)["devices"] | {"data": disk}})
+        member.put(f"{url}/state", {"action": "start"})
+
+    with pytest.raises(ApiError):
+        use(pool.two, "c2")
+    assert not place.exists()
+    blocker.unlink()
+    pool.two.delete("/1.0/containers/c2")
+    use(pool.one, "c1")
+    assert (place / "note").read_text() == "kept"
+    pool.one.put(f"{C1}/state", {"action": "stop", "force": True})
+    pool.one.delete(C1)
+    pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
+
+
 def test_a_volume_whose_owners_are_half_changed_stays_with_its_member(pool: Place) -> None:
     """Only that one knows of it."""
     pool.one.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
