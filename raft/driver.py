@@ -153,7 +153,7 @@ class Driver:
         due = self.core.heartbeat_at() if self.core.is_leader else self.core.election_at()
         if self.proposals.answered and self.connected:  # the commit index is still to be sent
             due = now
-        if self.proposals.waiting or self.reads.pending or self.proposals.paused or self.core.behind:
+        if self.proposals.waiting or self.reads.pending or self.proposals.paused or self.core.behind & self.connected:
             due = min(due, now + 0.05)
         if self.journal.commit_pending and self._syncing is None:
             due = min(due, self._synced_at + IDLE_COMMIT)

@@ -123,8 +123,8 @@ class Election:
     def on_promise(self, member: int, message: Message) -> None:
         if message["asked"] != self._asked_in or self._asked_in != self._core.term:
             return
-        if member not in self._journal.members.voters or self._core.is_leader:
-            return
+        if member not in self._journal.members.voters or self._core.leader is not None:
+            return  # This member had forgotten its leader when it asked: one was heard since.
         self._promises.add(member)
         if len(self._promises.intersection(self._journal.members.voters)) >= self._journal.members.quorum:
             self._backed_in = self._core.term

@@ -187,6 +187,16 @@ def test_who_has_lost_its_vote_needs_a_majority_of_the_others() -> None:
     assert lone.driver.core.established
 
 
+def test_a_promise_that_comes_behind_the_leader_does_not_count() -> None:
+    lone = Lone()
+    lone.append(2, lone.driver.journal.last, term=5)
+    while not lone.sent("prevote"):
+        lone.step(0.05)
+    lone.append(2, lone.driver.journal.last)
+    lone.hear(3, "prevote_ok", asked=5)
+    assert lone.driver.core.term == 5
+
+
 def test_promises_do_not_count_once_the_leader_is_heard_again() -> None:
     """At its next timeout the member raised the term unasked, and so ended a lead that the others had."""
     lone = Lone()
