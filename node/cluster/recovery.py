@@ -19,7 +19,7 @@ from lxdnode.node.containers.records import CONTAINERS
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed
 from lxdnode.node.images.records import IMAGES
 from lxdnode.node.members import rules
-from lxdnode.node.members.records import MEMBERS, Member
+from lxdnode.node.members.records import MEMBERS, SERVING, Member
 from lxdnode.node.node import Node
 from lxdnode.node.settings import logins
 from lxdnode.node.settings.keys import ORIGIN, PASSWORD
@@ -199,7 +199,7 @@ class Recovery:
                 "The backup is of another cluster, and this server has containers: restore it on an empty one"
             )
         known = rules.find_member(View(contents.state), node.member)
-        if known is None or known.phase not in ("member", "leaving"):
+        if known is None or known.phase not in SERVING:
             raise Invalid(
                 f"The backup knows no member with the number of this one ({node.member}): restore it on another"
             )
