@@ -10,7 +10,7 @@ import trio
 
 from lxdnode.node.cluster.removals import Removals
 from lxdnode.node.errors import NodeError
-from lxdnode.node.members.records import MEMBERS
+from lxdnode.node.members.records import MEMBERS, Member
 from lxdnode.node.members.rules import find_member
 from lxdnode.node.node import Node
 from lxdnode.node.store.documents import Draft
@@ -42,13 +42,14 @@ async def keep(node: Node, removals: Removals, own: Log) -> None:
             with trio.move_on_after(LOOK):
                 await anext(changes)
             try:
-                await _step(node, removals, own)
+                await _step(node, own)
+                await _forget_silent_joins(node, removals, own)
             except (NodeError, LogError) as error:
                 # The lead or the quorum was lost meanwhile: who leads next goes on.
                 logger.info("voters not changed", error=str(error))
 
 
-async def _step(node: Node, removals: Removals, own: Log) -> None:
+async def _step(node: Node, own: Log) -> None:
     """Makes the changes that are due, one right after the other: between two promotions an even number votes, and the
     loss of one member more than before would cost the quorum."""
     is_tried = False
@@ -59,12 +60,17 @@ async def _step(node: Node, removals: Removals, own: Log) -> None:
         if not _has_majority(own, change):
             break
         if is_tried:
-            await node.store.transact(partial(_vote, change=change), author=AUTHOR, request=REQUEST)
+            rule = partial(_vote, change=change, planned_on=dict(node.store.view().all(MEMBERS)))
+            await node.store.transact(rule, author=AUTHOR, request=REQUEST)
         else:
             await _try_disks(node, own, change)
             is_tried = True
+
+
+async def _forget_silent_joins(node: Node, removals: Removals, own: Log) -> None:
     for number in [number for number, age in own.liveness().items() if age > JOIN_LIMIT]:
-        await node.store.transact(partial(removals.forget_join, number=number), author=AUTHOR, request=REQUEST)
+        if (found := find_member(node.store.view(), number)) and found.phase == "joining":
+            await node.store.transact(partial(removals.forget_join, number=number), author=AUTHOR, request=REQUEST)
 
 
 def _situation(node: Node, own: Log) -> tuple[int, set[int], frozenset[int]]:
@@ -110,7 +116,8 @@ def _touch(draft: Draft, number: int) -> None:
         draft.put(MEMBERS, str(number), found)
 
 
-def _vote(draft: Draft, change: membership.VoteChange) -> None:
-    found = find_member(draft, change.member)
-    if found is not None and found.voter != change.voter:
-        draft.put(MEMBERS, str(change.member), msgspec.structs.replace(found, voter=change.voter))
+def _vote(draft: Draft, change: membership.VoteChange, planned_on: dict[str, Member]) -> None:
+    """Nothing once a member has changed: the step may be the wrong one then, or have no majority."""
+    if dict(draft.all(MEMBERS)) == planned_on:
+        id = str(change.member)
+        draft.put(MEMBERS, id, msgspec.structs.replace(planned_on[id], voter=change.voter))
