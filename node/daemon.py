@@ -280,7 +280,6 @@ def _followers(parts: Parts) -> tuple[Follower, ...]:
         health.watch_clocks,
         partial(health.watch_presence, node),
         partial(refetch.keep_note, node.notes),
-        partial(refetch.stay_member, node.store),
         parts.endpoints.warn,
         parts.endpoints.keep_key_apart,
         Loop(parts.endpoints.reconcilers()).run,

@@ -116,7 +116,7 @@ async def record_loss(call: Call) -> Response:
         if was_member and not trust.member_of(key):
             raise NotFound("This server was removed from the cluster")
         raise Forbidden()
-    return sync(await call.parts.cluster.refetch(call.caller.member))
+    return sync(await call.parts.cluster.refetch(call.caller.member, call.query.get("life")))
 
 
 @route("POST", "/internal/cluster/drop", body=Drop)

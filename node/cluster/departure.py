@@ -69,9 +69,7 @@ class Departure:
 
     async def _is_taken_out(self) -> bool:
         """Whether the log says so too: a request may come after this server has left by itself, and joined again."""
-        log, found = self._node.log, rules.find_member(self._node.store.view(), self._node.member)
-        if found is not None and found.phase == "leaving":
-            return True
+        log = self._node.log
         with trio.move_on_after(_HEAR):
             await log.until(lambda: log.is_removed)
         return log.is_removed

@@ -152,22 +152,19 @@ class Membership:
 
     # A member that lost its store
 
-    async def refetch(self, number: int) -> Refetching:
-        """Records that a member lost its store; it may begin anew from what is answered on."""
+    async def refetch(self, number: int, life: str | None) -> Refetching | str:
+        """Records that a member lost its store in that `Member.life`; it may begin anew from what is answered on.
+
+        For another life nothing is changed, and the answer is the present one. Older versions name none."""
         node = self._node
-
-        def rule(draft: Draft) -> None:
-            # This may come after its return. The change is in force at once, also when nobody is left to commit it.
-            heard, voters = node.members.reachable(), set(node.log.status().members.voters)
-            staying = voters - {number}
-            if number in heard & voters and 2 * len(staying & heard) <= len(staying):
-                raise Unavailable(f"no majority is there without the vote of member {number}; ask again")
-            rules.forget_vote(draft, number)
-
         try:
-            await node.store.transact(rule, author=f"member:{number}", request="store lost")
+            present = await node.store.transact(
+                lambda draft: rules.forget_vote(draft, number, life), author=f"member:{number}", request="store lost"
+            )
         except NotFound as error:  # It would give up for good, and may have joined again under another number.
             raise Unavailable(f"{error}; ask again") from error
+        if present is not None:
+            return present
         identity = msgspec.structs.replace(node.log.identity, member=number)
         others = [one for one in rules.members(node.store.view()) if one.number != number]
         return Refetching(identity, node.log.status().term, node.log.state.index, neighbours(others))

@@ -3,10 +3,10 @@
 Owns the steps of this side and the note that tells whom to ask; why they are safe stands in raft/DESIGN.md ("A member
 that lost its log"). A server that stands alone refuses to start: nobody else has what it lost."""
 
-from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
+from urllib.parse import quote
 
 import msgspec
 import structlog
@@ -19,11 +19,11 @@ from lxdnode.node.durable import Notes
 from lxdnode.node.errors import NodeError
 from lxdnode.node.members.peers import dial_member, dial_raft
 from lxdnode.node.members.records import MEMBERS
-from lxdnode.node.members.rules import find_member, is_clustered, members, set_phase
-from lxdnode.node.store.documents import Draft, View
-from lxdnode.node.store.store import Store
+from lxdnode.node.members.rules import is_clustered, members
+from lxdnode.node.store.documents import View
 from lxdnode.node.wire import keypair
 from lxdnode.node.wire.http import request
+from lxdnode.node.wire.waiting import unless
 from lxdnode.raft.journal import Identity
 from lxdnode.raft.log import Log
 from lxdnode.raft.state import State
@@ -92,27 +92,6 @@ def place_of(notes: Notes) -> Place | None:
     return replace(place, members=others) if place and others else None
 
 
-async def stay_member(store: Store, own: Log) -> None:
-    """Says that this member has its store whenever it is recorded as lost, until cancelled. All others were asked to
-    record that, and one that was held up may do so after this member's return."""
-
-    def is_learner(view: View) -> bool:
-        found = find_member(view, own.identity.member)
-        return found is not None and found.phase == "learner"
-
-    def rule(draft: Draft) -> None:
-        if is_learner(draft):
-            set_phase(draft, own.identity.member, "member")
-
-    async with own.watch(MEMBERS.name) as changes:
-        while True:
-            while not is_learner(View(own.state)):
-                await anext(changes)
-            with suppress(NodeError):
-                await store.transact(rule, author="daemon", request="store whole")
-            await trio.sleep(AGAIN)  # Else a refusal would be asked for again at once.
-
-
 class Removed(Exception):
     """The others go on without this server, and nobody has what it lost."""
 
@@ -135,18 +114,29 @@ class Refetch:
         """The log of this member, which holds all that was committed when it began. Waits for the others as long as
         that takes, and says so. Removed: the next start asks nobody any more."""
         logger.error("the store is damaged: fetching it from the other members", reason=str(why))
-        start = self._start = await self._ask()
-        session = self._session = await self._sessions.relearn(
-            start.identity,
-            [one.number for one in start.members],
-            term=start.term,
-            index=start.index,
-            dial=self._dial,
-        )
-        await session.log.caught_up()
+        while (session := await self._fetch()) is None:  # noqa: ASYNC110 - no poll: who lies must not keep all busy
+            await trio.sleep(AGAIN)
         await self._sessions.replace_lost(session, KEPT)
         logger.warning("the store is whole again", index=session.log.state.index, damaged_one=KEPT)
         return session.log
+
+    async def _fetch(self) -> Session | None:
+        """One that has caught up; None when it has heard instead that the cluster goes on without this member."""
+        start = self._start = await self._ask()
+        others = [one.number for one in start.members]
+        session = self._session = await self._sessions.relearn(
+            start.identity, others, term=start.term, index=start.index, dial=self._dial
+        )
+
+        def is_excluded() -> bool:
+            return session.log.is_removed or session.log.is_superseded
+
+        await unless(session.log.caught_up, partial(session.log.until, is_excluded))
+        if not is_excluded():
+            return session
+        await self._sessions.discard(session)
+        self._session, self._answers = None, {}
+        return None
 
     async def _ask(self) -> Refetching:
         """Has the loss recorded by all members that can, and believes one whom the others that answer call a member:
@@ -187,16 +177,25 @@ class Refetch:
         self._said[other.number] = words
 
     async def _request(self, other: Neighbour) -> Refetching | None:
+        """Asks in which life this member is, which it has lost with its store, and then tells of the loss in that."""
+        start = await self._tell(other, "unknown")
+        if isinstance(start, str):
+            start = await self._tell(other, start)
+        if isinstance(start, str):
+            raise NodeError("an earlier start of this member was recorded meanwhile")
+        if start is None or start.members:
+            return start
+        # One of the first release does not say who they are: then others may have been downgraded to it as well.
+        return replace(start, members=[replace(one, proves=False) for one in self._place.members])
+
+    async def _tell(self, other: Neighbour, life: str) -> Refetching | str | None:
+        """What `Membership.refetch` answers there; None: that this server was removed."""
         stream = await dial_member(self._directory, other.address, other.pins(self._shown))
         try:
-            answer = await request(stream, "POST", "/internal/cluster/refetch")
+            answer = await request(stream, "POST", f"/internal/cluster/refetch?life={quote(life, safe='')}")
         finally:
             await trio.aclose_forcefully(stream)
-        if answer.status == 404:
-            return None
-        start = msgspec.convert(answer.metadata(), Refetching)
-        # One of the first release does not say who they are: then others may have been downgraded to it as well.
-        return replace(start, members=start.members or [replace(one, proves=False) for one in self._place.members])
+        return None if answer.status == 404 else msgspec.convert(answer.metadata(), Refetching | str)
 
     async def _dial(self, number: int) -> trio.abc.Stream:
         return await dial_raft(self._directory, partial(self._reach, number))

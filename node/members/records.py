@@ -35,6 +35,11 @@ class Member(Record, frozen=True):
     remover: int = 0
 
     @property
+    def life(self) -> str:
+        """Names the time from one start or join of its server until the next. No other member ever has the same."""
+        return f"{self.number}.{self.incarnation}"
+
+    @property
     def proves_itself(self) -> bool:
         """Whether its program shows its own key when it is dialled. One of the first release shows the cluster's, and
         keeps `proves_of` as it finds it."""

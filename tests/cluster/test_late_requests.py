@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from lxdnode.node.members.members import REACHABLE
-from tests.cluster.test_votes import silence, voters
+from tests.cluster.conftest import PREFIX
+from tests.cluster.test_votes import voters
 from tests.harness.daemons import Cluster, Daemon, within
 
 pytestmark = pytest.mark.slow
@@ -19,31 +19,49 @@ _PROGRAM = """
 import os, trio
 from lxdnode.node import cli
 from lxdnode.node.cluster.membership import Membership
+from lxdnode.node.cluster.refetch import Refetch
 from lxdnode.node.cluster.removals import Removals
-def held(step):
-    async def late(*arguments):
-        print("begun early", flush=True)
-        while os.path.exists(os.environ["LXD_DIR"] + ".held"):
-            await trio.sleep(0.05)
-        try:
-            return await step(*arguments)
-        finally:
-            print("done late", flush=True)
-    return late
-Membership.refetch = held(Membership.refetch)
-Removals._tell_reset = held(Removals._tell_reset)
+step = {step}
+async def late(*arguments):
+    if {spared!r} in arguments:
+        return await step(*arguments)
+    print("begun early", flush=True)
+    while os.path.exists(os.environ["LXD_DIR"] + ".held"):
+        await trio.sleep(0.05)
+    try:
+        return await step(*arguments)
+    finally:
+        print("done late", flush=True)
+{step} = late
 cli.main()
 """
 
 
-@contextmanager
-def _held(member: Daemon) -> Iterator[None]:
-    """A member does a step that it begins in the block only after that."""
-    within(15, "all three vote", lambda: len(voters(member)) == 3)
+@pytest.fixture
+def cluster(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
+    """Three voters, for one test alone."""
+    made = Cluster(directory / tmp_path.name[-8:], 3, PREFIX + "c")
+    try:
+        made.start().form()
+        within(15, "all three vote", lambda: len(voters(made[1])) == 3)
+        yield made
+    finally:
+        made.stop()
+
+
+def _hold(member: Daemon, step: str, spared: str = "nothing") -> Path:
+    """Has a member wait before a step while a file is there, unless `spared` is among the arguments."""
     member.end()
-    member.program = [sys.executable, "-c", _PROGRAM]
+    member.program = [sys.executable, "-c", _PROGRAM.format(step=step, spared=spared)]
     member.start().wait_ready()
     (flag := Path(f"{member.directory}.held")).touch()
+    return flag
+
+
+@contextmanager
+def _held(member: Daemon, step: str, spared: str = "nothing") -> Iterator[None]:
+    """A member does a step that it begins in the block only after that."""
+    flag = _hold(member, step, spared)
     try:
         yield
     finally:
@@ -51,19 +69,15 @@ def _held(member: Daemon) -> Iterator[None]:
     within(10, "the step is done", lambda: "done late" in member.output())
 
 
-def test_a_member_votes_again_whose_loss_is_recorded_after_its_return(cluster: Cluster) -> None:
-    _first, slow, lost = cluster.members
-    with _held(slow):
-        lost.kill()
-        shutil.rmtree(lost.directory / "raft")
-        lost.start().wait_ready(40)
-        within(15, "it votes", lambda: len(voters(slow)) == 3)
-    within(10, "it votes again", lambda: len(voters(slow)) == 3)
+def _lose_store(member: Daemon) -> Daemon:
+    member.kill()
+    shutil.rmtree(member.directory / "raft")
+    return member.start()
 
 
 def test_a_server_that_has_joined_again_is_not_reset_for_its_removal_of_before(cluster: Cluster) -> None:
     _first, slow, removed = cluster.members
-    with ThreadPoolExecutor() as threads, _held(slow):
+    with ThreadPoolExecutor() as threads, _held(slow, "Removals._tell_reset"):
         threads.submit(slow.delete, f"/1.0/cluster/members/{removed.name}")
         within(20, "it has left by itself", lambda: not removed.get("/1.0/cluster")["enabled"])
         cluster.join(removed)
@@ -72,7 +86,7 @@ def test_a_server_that_has_joined_again_is_not_reset_for_its_removal_of_before(c
 
 def test_a_lost_store_is_fetched_though_a_member_knows_the_server_by_its_number_of_before(cluster: Cluster) -> None:
     first, away, lost = cluster.members
-    with _held(away):
+    with _held(away, "Membership.refetch"):
         away.end()
         first.delete(f"/1.0/cluster/members/{lost.name}")
         cluster.join(lost)
@@ -87,16 +101,36 @@ def test_a_lost_store_is_fetched_though_a_member_knows_the_server_by_its_number_
     lost.wait_ready()
 
 
-def test_a_loss_that_is_told_late_takes_no_vote_that_the_majority_needs(cluster: Cluster) -> None:
+def test_a_reset_of_before_does_not_end_a_removal_that_may_yet_fail(cluster: Cluster) -> None:
+    first, slow, removed = cluster.members
+    with ThreadPoolExecutor() as threads, _held(first, "Removals._until"):
+        with _held(slow, "Removals._tell_reset"):
+            threads.submit(slow.delete, f"/1.0/cluster/members/{removed.name}")
+            within(20, "it has left by itself", lambda: not removed.get("/1.0/cluster")["enabled"])
+            cluster.join(removed)
+            threads.submit(first.delete, f"/1.0/cluster/members/{removed.name}")
+            within(20, "it is leaving again", lambda: "begun early" in first.output())
+        assert removed.get("/1.0/cluster")["enabled"]
+
+
+def test_a_loss_that_is_told_after_the_return_takes_no_vote(cluster: Cluster) -> None:
+    """The third voter has just died: without that vote there is no majority."""
     first, slow, lost = cluster.members
-    with _held(slow):
-        lost.kill()
-        shutil.rmtree(lost.directory / "raft")
-        lost.start().wait_ready(40)
+    with _held(slow, "Membership.refetch", spared="unknown"):
+        _lose_store(lost).wait_ready(40)
         within(15, "it votes", lambda: len(voters(slow)) == 3)
+        while (leader := cluster.leader()) is not slow:  # Who leads keeps its vote anyway.
+            leader.kill()
+            leader.start().wait_ready()
         first.kill()
-        within(10, "it is missed", lambda: silence(slow, first) > REACHABLE)
-        while cluster.leader() is lost:  # Who leads keeps its vote anyway.
-            lost.end()
-            lost.start().wait_ready()
     within(10, "two of three take changes", lambda: slow.post("/1.0/profiles", {"name": "after"}) or True)
+    assert len(voters(slow)) == 3
+
+
+def test_a_member_that_is_removed_while_it_fetches_its_store_says_what_to_do(cluster: Cluster) -> None:
+    first, _second, lost = cluster.members
+    with _held(lost, "Refetch._dial"):
+        _lose_store(lost)
+        within(20, "its loss is recorded", lambda: "begun early" in lost.output())
+        first.delete(f"/1.0/cluster/members/{lost.name}?force=1")
+    within(20, "it gives up", lambda: "No other member has a copy" in lost.output())
