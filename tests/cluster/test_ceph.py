@@ -207,9 +207,11 @@ def test_a_volume_that_was_given_up_in_vain_is_of_use_where_it_is(pool: Place) -
     blocker = pool.two.mounted / "storage-pools/shared/custom/default_data"
     blocker.parent.mkdir(exist_ok=True)
     blocker.touch()  # The second member cannot mount it.
+    for member, name in ((pool.one, "c1"), (pool.two, "c2")):
+        create(member, "default", name, pool.fingerprint)
+        assert member.get(f"/1.0/containers/{name}")["location"] == member.name
 
     def use(member: Daemon, name: str) -> None:
-        create(member, "default", name, pool.fingerprint)
         url, disk = f"/1.0/containers/{name}", {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}
         member.patch(url, {"devices": member.get(url)["devices"] | {"data": disk}})
         member.put(f"{url}/state", {"action": "start"})
