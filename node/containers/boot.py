@@ -21,6 +21,8 @@ logger = structlog.get_logger(__name__)
 _PATIENCE = 30.0
 """Seconds that the next container waits for one that starts: root in a container, or whoever has made its image or its
 stored processes, can have a start take for ever."""
+_STARTS = ("start", "restart")
+"""The work after which a container runs. A reboot from inside is a start."""
 _SHUTDOWN = 30
 """Seconds that a container has to end with the host, unless it says otherwise."""
 
@@ -73,7 +75,8 @@ class Boot:
             return
         view = self._node.store.view()
         groups: dict[int, list[Expanded]] = {}
-        for id in [id for id in self._containers.runner.all() if view.get(CONTAINERS, id) is not None]:
+        starting = [id for id, work in self._node.locks.held.items() if work in _STARTS]
+        for id in [id for id in {*self._containers.runner.all(), *starting} if view.get(CONTAINERS, id) is not None]:
             found = expand(view, id)
             groups.setdefault(_number(found, "boot.stop.priority"), []).append(found)
         for _, group in sorted(groups.items(), reverse=True):
@@ -96,7 +99,11 @@ class Boot:
             logger.error("container has not ended with the host", container=found.name, error=str(error))
 
     async def _stop(self, found: Expanded) -> None:
-        own = self._containers
+        own, locks = self._containers, self._node.locks
+        if own.runner.live(found.id) is None and locks.holder(found.id) in _STARTS:
+            with trio.move_on_after(_PATIENCE):
+                async with locks.hold(found.id, "stop"):
+                    pass  # It runs now, or has failed to.
         live = own.runner.live(found.id)
         if live is None:
             return

@@ -118,6 +118,18 @@ def test_no_container_starts_with_the_daemon_while_the_host_ends(server: Daemon,
     assert datetime.fromisoformat(server.get("/1.0/containers/second")["last_used_at"]).timestamp() > ended
 
 
+def test_a_container_that_is_starting_ends_with_the_host(server: Daemon, containers: Any) -> None:
+    containers("slow", host_shutdown_timeout="1")
+    server.put("/1.0/containers/slow/state", {"action": "stop", "force": True})
+    server.patch("/1.0/containers/slow", {"config": {"raw.lxc": "lxc.hook.pre-start = /bin/sh -c 'sleep 1'"}})
+    server.request("PUT", "/1.0/containers/slow/state", {"action": "start"})
+    stopped = server.directory / "devices/slow/stopped"
+    within(10, "it is starting", lambda: not stopped.exists())
+    end(server, "PWR")
+    assert stopped.exists()
+    assert status(server.start().wait_ready(), "slow") == "Running"
+
+
 def test_a_container_that_cannot_start_holds_nothing_up(server: Daemon, containers: Any) -> None:
     containers("broken", autostart="true", priority="1")
     containers("whole", autostart="true")
