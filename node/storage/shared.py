@@ -113,7 +113,7 @@ class Shared:
         async with self._node.locks.hold(id, "move"):
             view = self._node.store.view()
             _pool, volume = volume_rules.locate_own(view, id, self._node.member)
-            for one in volume_rules.with_snapshots(view, id, volume):
+            for one in reversed(volume_rules.with_snapshots(view, id, volume)):  # Its path says that all is done.
                 await driver.make_ready(one)
 
     async def _fetch(self, pool_id: str, owner: int, id: str) -> None:
