@@ -186,6 +186,7 @@ class Draft(View):
         self.level = state.level
         self._expects: dict[tuple[str, ...], Expect | ExpectGroup] = {}
         self._writes: dict[tuple[str, str, str], bytes | None] = {}
+        self._by_group: dict[tuple[str, str], dict[str, bytes | None]] = {}  # The same: a recovery has very many.
         self._events: list[Event] = []
 
     def document(self, table: str, group: str, name: str) -> Document | None:
@@ -200,18 +201,22 @@ class Draft(View):
     def documents(self, table: str, group: str) -> Mapping[str, Document]:
         revision = self.state.group_revision(table, group)
         self._expects.setdefault((table, group), ExpectGroup(table, group, revision))
-        own = {key[2]: value for key, value in self._writes.items() if key[:2] == (table, group)}
+        own = self._by_group.get((table, group), {})
         found = {name: document for name, document in self.state.group(table, group).items() if name not in own}
         return found | {name: Document(value, 0) for name, value in own.items() if value is not None}
 
     def put(self, table: Table[R], id: str, record: R, group: str = "") -> None:
         """Writes a record; fields that only a newer version knows are kept."""
-        self._writes[table.name, group, id] = table.encode(record, self.document(table.name, group, id))
+        self._set(table.name, group, id, table.encode(record, self.document(table.name, group, id)))
 
     def delete(self, table: Table[R], id: str, group: str = "") -> None:
         """Deletes a document, which must not change meanwhile."""
         self.document(table.name, group, id)
-        self._writes[table.name, group, id] = None
+        self._set(table.name, group, id, None)
+
+    def _set(self, table: str, group: str, name: str, value: bytes | None) -> None:
+        self._writes[table, group, name] = value
+        self._by_group.setdefault((table, group), {})[name] = value
 
     def name(self, kind: str, name: str, id: str, taken: str = "already exists") -> None:
         """Gives an object its name. AlreadyExists with the words `taken` when another bears it; Invalid for one by

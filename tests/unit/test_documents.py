@@ -1,5 +1,7 @@
 """Typed documents: drafts become transactions, names are unique, and fields from the future are kept."""
 
+import time
+
 import msgspec
 import pytest
 
@@ -150,3 +152,12 @@ def test_users_of_an_object_are_its_references() -> None:
     draft = Draft(state)
     draft.unrefer("profile:p", "container:a")
     assert View(commit(state, draft)).users("profile:p") == ["container:b"]
+
+
+def test_a_group_is_read_as_fast_however_much_the_draft_has_written_to_others() -> None:
+    """A recovery forgets all containers of the others in one draft, each with its group of snapshots."""
+    draft, began = Draft(State()), time.thread_time()
+    for group in map(str, range(15_000)):
+        draft.delete(THINGS, "1", group)
+        assert not draft.documents(THINGS.name, group)
+    assert time.thread_time() - began < 2
