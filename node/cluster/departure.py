@@ -10,7 +10,7 @@ import trio
 
 from lxdnode.node.cluster.first import FIRST, new_cluster
 from lxdnode.node.cluster.nouns import Nouns
-from lxdnode.node.cluster.sessions import KEPT, Sessions
+from lxdnode.node.cluster.sessions import Sessions
 from lxdnode.node.containers.records import CONTAINERS
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.members import rules
@@ -126,7 +126,7 @@ class Departure:
             self._sessions.mark_old()
         await self._sessions.adopt(fresh)
         self._become(fresh.log, node.member)
-        self._sessions.keep(f"{KEPT}{epoch}")
+        self._sessions.keep(epoch)
 
     def _become(self, fresh: Log, number: int) -> None:
         node = self._node

@@ -18,7 +18,7 @@ from lxdnode.drivers.images.architectures import canonical, host_architectures
 from lxdnode.drivers.storage.base import Kind, Volume, root_of
 from lxdnode.drivers.storage.keys import LAST_MAP, MAPS
 from lxdnode.drivers.storage.registry import find as find_driver
-from lxdnode.node.cluster.sessions import KEPT, OLD
+from lxdnode.node.cluster.sessions import OLD, kept_stores
 from lxdnode.node.containers.backups import format as backup_format
 from lxdnode.node.containers.backups.format import Saved
 from lxdnode.node.containers.backups.rights import granted_to
@@ -95,9 +95,9 @@ class Store:
 
 def stores(directory: Path) -> Iterator[Store]:
     """Those that are kept in a state directory, the newest first. Blocks: each is read and verified."""
-    kept = [path for path in directory.glob(f"{KEPT}*") if path.name.removeprefix(KEPT).isdigit()]
-    is_old = any((path / OLD).exists() for path in kept)  # The epochs of two clusters do not say which came first.
-    for path in sorted(kept, key=lambda path: int(path.name.removeprefix(KEPT)), reverse=True):
+    kept = [path for _number, path in sorted(kept_stores(directory).items(), reverse=True)]
+    is_old = any((path / OLD).exists() for path in kept)  # Older versions have not numbered them in order.
+    for path in kept:
         try:
             contents = recovery.read(path)
         except (OSError, Damaged) as error:

@@ -14,7 +14,7 @@ import trio
 from lxdnode.node.certificates.records import CERTIFICATES
 from lxdnode.node.cluster import unfinished
 from lxdnode.node.cluster.nouns import Nouns
-from lxdnode.node.cluster.sessions import KEPT, Session, Sessions
+from lxdnode.node.cluster.sessions import Session, Sessions
 from lxdnode.node.containers.records import CONTAINERS
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound, PreconditionFailed
 from lxdnode.node.images.records import IMAGES
@@ -225,7 +225,7 @@ class Recovery:
         await self._sessions.adopt(session)
         node.become(session.log, node.member)
         self._sessions.follow()
-        kept = self._sessions.keep(f"{KEPT}{epoch}")  # Last: the member works also when this fails.
+        kept = self._sessions.keep(epoch)  # Last: the member works also when this fails.
         return Renewed(epoch, contents.position.index, contents.commit, str(kept), asked)
 
     def _survive(self, draft: Draft, *, is_backup: bool = False) -> None:

@@ -65,9 +65,15 @@ class Session:
 
 
 KEPT = "raft.before-epoch-"
-"""The name of the store that a recovery has replaced, before the number of the new epoch."""
+"""The name of the store that a recovery has replaced, before the number of the new epoch or a higher one."""
 OLD = "older-than-host"
 """An empty file in a store that was replaced while it lacked what had been done on this host."""
+
+
+def kept_stores(directory: Path) -> dict[int, Path]:
+    """Those of a state directory, by their numbers."""
+    found = {path.name.removeprefix(KEPT): path for path in directory.glob(f"{KEPT}*") if path.is_dir()}
+    return {int(number): path for number, path in found.items() if number.isdigit()}
 
 
 class Sessions:
@@ -100,7 +106,7 @@ class Sessions:
             other = recovery.read(self._other).identity
             if (other.cluster == own.cluster and other.epoch < own.epoch) or (self._other / OLD).exists():
                 with left_work(path=str(self._other)):
-                    self.keep(f"{KEPT}{own.epoch}")
+                    self.keep(own.epoch)
                 return
         self.forget()
 
@@ -113,7 +119,7 @@ class Sessions:
         """Makes a session the current one in place of a store that could not be opened, which stays as `kept`."""
         exchange(self._store, self._other)
         self.current = session
-        self.keep(kept)
+        self._put_aside(kept)
 
     async def learn(self, cluster: str, epoch: int, member: int, dial: Dial) -> Session:
         """A session that receives the log of another cluster beside the current one."""
@@ -165,8 +171,13 @@ class Sessions:
         await session.end()
         self.forget()
 
-    def keep(self, name: str) -> Path:
-        """Puts the store before aside under a name, instead of forgetting it."""
+    def keep(self, epoch: int) -> Path:
+        """Puts the store before an epoch aside, instead of forgetting it. Its number is above those of all that are
+        kept: epochs begin anew in another cluster, and after the loss of a store."""
+        last = max(kept_stores(self._store.parent), default=0)
+        return self._put_aside(f"{KEPT}{max(epoch, last + 1)}")
+
+    def _put_aside(self, name: str) -> Path:
         kept = self._other.with_name(name)
         shutil.rmtree(kept, ignore_errors=True)
         self._other.rename(kept)

@@ -1,6 +1,7 @@
 """Data of which no document speaks, after a backup of the documents was restored: made containers again, or deleted."""
 
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -119,3 +120,25 @@ def test_what_is_forgotten_is_named_first(alone: Daemon, tmp_path: Path) -> None
     assert refused.returncode == 1 and "it runs" in refused.stderr.decode()
     assert (pool / "containers/new/rootfs").exists()
     assert alone.command("forget", "--yes", "none", check=False).returncode == 1
+
+
+def test_the_store_that_was_kept_last_counts_though_its_epoch_is_lower(alone: Daemon, tmp_path: Path) -> None:
+    """Epochs begin anew when a store is lost, as they do in another cluster."""
+
+    def restore() -> None:
+        alone.command("cluster", "restore", "--yes", str(tmp_path / "documents"))
+
+    image = alone.get("/1.0/images")[0].rpartition("/")[2]
+    restore()
+    restore()
+    alone.lxc("init", image, "twice", "--config", "security.privileged=true")
+    restore()
+    out(alone, "forget", "--yes", "twice")
+    alone.end()
+    shutil.rmtree(alone.directory / "raft")
+    alone.start().wait_ready()
+    restore()
+    alone.lxc("init", image, "twice")
+    restore()
+    assert "1 done" in out(alone, "adopt", "--yes")
+    assert "security.privileged" not in alone.get("/1.0/containers/twice")["config"]
