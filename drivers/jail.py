@@ -31,12 +31,15 @@ _MEMORY = max(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 4, 1 <
 """Bytes for each process. tar keeps a name in memory however long it is, and rsync all names that it is sent."""
 _RIGHTS = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS_ADMIN")
 """SYS_ADMIN is for attributes `trusted.*` alone, which a Docker in a container keeps: what else it allows is denied."""
-_WALLS = (
+_PROC = (
     # Programs go by /proc/self/fd; in a process namespace of its own /proc shows them alone, and no other's root. Who
     # could write it would set the host's core_pattern.
-    *("bwrap", "--unshare-pid", "--unshare-ipc", "--proc", "/proc", "--remount-ro", "/proc", "--cap-drop", "ALL"),
+    *("--proc", "/proc", "--remount-ro", "/proc"),
     # That process is bubblewrap's. Its `exe` and `map_files` lead to programs and libraries by the host's own mounts.
     *("--tmpfs", "/proc/1", "--remount-ro", "/proc/1"),
+)
+_WALLS = (
+    *("bwrap", "--unshare-pid", "--unshare-ipc", "--cap-drop", "ALL"),
     *(word for right in _RIGHTS for word in ("--cap-add", f"CAP_{right}")),
     *(word for folder in ("/usr/bin", "/usr/lib", "/usr/lib64") for word in ("--ro-bind-try", folder, folder)),
     *(word for link in ("bin", "lib", "lib64") for word in ("--symlink", f"usr/{link}", f"/{link}")),
@@ -65,10 +68,12 @@ async def run(
     writes: Trees | None = None,
     stdin: int | None = None,
     stdout: int | None = None,
+    has_proc: bool = True,
 ) -> None:
     """Runs `argv` to its end. It may read the trees of `reads` and change those of `writes`. `stdin`, `stdout`: file
-    descriptors. DriverError."""
-    async with running(*argv, name=" ".join(argv[:4]), reads=reads, writes=writes, stdin=stdin, stdout=stdout):
+    descriptors. `has_proc`: it sees /proc, with what the kernel tells the host's root there. DriverError."""
+    name = " ".join(argv[:4])
+    async with running(*argv, name=name, reads=reads, writes=writes, stdin=stdin, stdout=stdout, has_proc=has_proc):
         pass
 
 
@@ -84,6 +89,7 @@ async def running(
     pass_fds: Sequence[int] = (),
     ioctls: Sequence[int] = (),
     denied: tuple[str, ...] = (),
+    has_proc: bool = True,
 ) -> AsyncIterator[trio.Process]:
     """As `run`, for a tool whose input or output the block moves: see `command.running`. `ioctls`: the requests that
     it needs besides those that all may make. `denied`: more calls that fail for it."""
@@ -91,7 +97,7 @@ async def running(
     calls = _only_ioctls([*_IOCTLS, *ioctls]) + _filter(denied)
     with ExitStack() as opened:
         # In a thread: a container can keep a directory on the way to a tree locked.
-        built = _walls(reads or {}, writes or {}, calls)
+        built = _walls(reads or {}, writes or {}, calls, has_proc)
         walls, descriptors = await trio.to_thread.run_sync(lambda: opened.enter_context(built))
         fds = (*descriptors, *pass_fds)
         async with command.running(
@@ -101,11 +107,11 @@ async def running(
 
 
 @contextmanager
-def _walls(reads: Trees, writes: Trees, calls: bytes) -> Iterator[tuple[list[str], list[int]]]:
+def _walls(reads: Trees, writes: Trees, calls: bytes, has_proc: bool) -> Iterator[tuple[list[str], list[int]]]:
     """The words that come before a tool's own, and the descriptors that go with them. `calls`: its filter."""
     command.require(_WALLS[0])
     descriptors: list[int] = []
-    words = ["prlimit", f"--data={_MEMORY}", *_WALLS]
+    words = ["prlimit", f"--data={_MEMORY}", *_WALLS, *(_PROC if has_proc else ())]
     try:
         for option, trees in (("--ro-bind-fd", reads), ("--bind-fd", writes)):
             for name, path in trees.items():

@@ -33,15 +33,20 @@ _PAUSE = 0.2
 """Seconds for which a container stands still at first, in the hope that this is all."""
 
 
-async def fill(source: Path, target: Path, *, limit: str = "", still: Still | None = None) -> None:
+async def fill(
+    source: Path, target: Path, *, limit: str = "", still: Still | None = None, may_change: bool = False
+) -> None:
     """As `copy`, for a `target` that is empty: cp is faster than rsync. What cp cannot do (a file
     vanished, an attribute that the target does not take), rsync finishes, or says why not.
 
     `still`: the source is a container that runs, and the copy is of one moment. A small one stands still for it; a
     large one goes on while most is copied, and stands still for the rest. Its root can hold the tool up meanwhile: a
-    file that becomes a pipe is opened, and nobody writes to it. When the container ends, the rest is copied anew."""
+    file that becomes a pipe is opened, and nobody writes to it. When the container ends, the rest is copied anew.
+
+    `may_change`: containers may use the source, and none stands still. By a link they could have cp copy files of
+    /proc, so it gets none. Rejected: that for all sources. cp then leaves read-only directories to rsync."""
     if still is None:
-        await _fill(source, target, limit)
+        await _fill(source, target, limit, has_proc=not may_change)
     elif not await _fill_at_once(source, target, limit, still):
         async with still():
             await copy(source, target, limit=limit)
@@ -73,12 +78,13 @@ async def _fill_at_once(source: Path, target: Path, limit: str, still: Still) ->
     return in_time
 
 
-async def _fill(source: Path, target: Path, limit: str) -> None:
+async def _fill(source: Path, target: Path, limit: str, *, has_proc: bool = True) -> None:
     if limit not in ("", "0"):
         await copy(source, target, limit=limit)
         return
+    reads, writes = {"/source": source}, {"/target": target}
     try:
-        await jail.run("cp", *_FILL, "/source/.", "/target/", reads={"/source": source}, writes={"/target": target})
+        await jail.run("cp", *_FILL, "/source/.", "/target/", reads=reads, writes=writes, has_proc=has_proc)
     except DriverError:
         await copy(source, target)
 

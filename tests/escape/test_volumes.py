@@ -18,6 +18,21 @@ ln -s "$0" link
 while :; do mv real aside; mv link real; mv real link; mv aside real; done
 """
 """Has a directory of files, and again and again a link in its place."""
+_LEAD_TO_PROC = b"""
+#define _GNU_SOURCE
+#include <fcntl.h>
+#include <signal.h>
+#include <stdio.h>
+#include <unistd.h>
+int main(void) {
+    int one = creat("real/slabinfo", 0600), other = creat("real/vmallocinfo", 0600);
+    signal(SIGIO, SIG_IGN);
+    if (fcntl(one, F_SETLEASE, F_WRLCK) || fcntl(other, F_SETLEASE, F_WRLCK) || daemon(1, 1)) return 1;
+    while (fcntl(one, F_GETLEASE) == F_WRLCK && fcntl(other, F_GETLEASE) == F_WRLCK) usleep(1000);
+    return rename("real", "aside") || symlink("/proc", "real");
+}
+"""
+"""Holds up who opens one of two empty files, and puts a link in the place of their directory meanwhile."""
 
 
 @pytest.fixture
@@ -148,3 +163,20 @@ def test_a_disk_may_have_a_path_that_is_longer_than_a_name(guest: Guest, outside
     guest.plug(far={"type": "disk", "source": str(outside.path), "path": path})
     guest.power("start")
     assert guest.run(f"cat {path}/secret") == (0, outside.secret)
+
+
+def test_a_copy_of_a_volume_in_use_has_nothing_of_the_hosts_proc(server: Daemon, guest: Guest) -> None:
+    """cp goes by whole paths. It read for root inside what the kernel tells the host's root alone."""
+    subprocess.run(["gcc", "-static", "-xc", "-o", guest.rootfs / "lead", "-"], input=_LEAD_TO_PROC, check=True)
+    server.lxc("storage", "volume", "create", "default", "bait")
+    guest.plug(bait={"type": "disk", "pool": "default", "source": "bait", "path": "/bait"})
+    guest.power("start")
+    try:
+        assert guest.run("cd /bait && mkdir real && /lead >/dev/null 2>&1") == (0, "")
+        server.lxc("storage", "volume", "copy", "default/bait", "default/catch")
+        guest.plug(catch={"type": "disk", "pool": "default", "source": "catch", "path": "/catch"})
+        assert guest.run("test -L /bait/real && find /catch -type f -size +0") == (0, "")
+    finally:
+        server.lxc("delete", "--force", guest.name)
+        for name in ("bait", "catch"):
+            server.lxc("storage", "volume", "delete", "default", name, check=False)

@@ -136,7 +136,8 @@ class Dir(Driver):
             await self._make_directory(target)
             undo.add(f"remove {path}", self._remove, path)
             async with pool.mounted(source) as files:
-                await tree.fill(files, path, limit=pool.config.get("rsync.bwlimit", ""), still=still)
+                limit = pool.config.get("rsync.bwlimit", "")
+                await tree.fill(files, path, limit=limit, still=still, may_change=source.kind is Kind.CUSTOM)
             await tree.sync(path)
         return path
 
