@@ -34,6 +34,8 @@ KIND, NAME = "cluster", "members"
 AGAIN = 1.0
 """Seconds between two rounds of asking everybody: who is away makes no event."""
 ASK_LIMIT = 15.0
+_LARGEST = 256 << 10
+"""Bytes of an answer: a thousand members fit. While that of a liar is decoded, the time of the others runs out."""
 WRITE_AGAIN = 10.0
 """Seconds until a note that the disk did not take is written again."""
 KEPT = "raft.damaged"
@@ -190,9 +192,10 @@ class Refetch:
 
     async def _tell(self, other: Neighbour, life: str) -> Refetching | str | None:
         """What `Membership.refetch` answers there; None: that this server was removed."""
+        path = f"/internal/cluster/refetch?life={quote(life, safe='')}"
         stream = await dial_member(self._directory, other.address, other.pins(self._shown))
         try:
-            answer = await request(stream, "POST", f"/internal/cluster/refetch?life={quote(life, safe='')}")
+            answer = await request(stream, "POST", path, limit=_LARGEST)
         finally:
             await trio.aclose_forcefully(stream)
         return None if answer.status == 404 else msgspec.convert(answer.metadata(), Refetching | str)
