@@ -68,8 +68,8 @@ async def _fill_at_once(source: Path, target: Path, limit: str, still: Still) ->
         nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(work)
         async with still():
+            nursery.start_soon(work)  # Not before: a container can take seconds to freeze, and change files meanwhile.
             with trio.move_on_after(_PAUSE):
                 await ended.wait()
             in_time = is_copied

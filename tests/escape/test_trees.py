@@ -2,10 +2,13 @@
 
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.pack import pack
@@ -85,3 +88,29 @@ async def test_no_tool_reads_what_is_outside(
         except DriverError:
             continue  # It noticed the change: that is no harm.
     assert not list(taken(tmp_path, outside.secret))
+
+
+@dataclass
+class SlowToFreeze:
+    """A container that still changes a file a second after it was told to stand still."""
+
+    file: Path
+
+    @asynccontextmanager
+    async def __call__(self) -> AsyncIterator[None]:
+        await trio.sleep(1)
+        self.file.write_text("late")
+        yield
+
+    async def ended(self) -> None:
+        await trio.sleep_forever()
+
+
+async def test_nothing_is_kept_that_was_copied_before_a_container_stood_still(tmp_path: Path) -> None:
+    """Such a copy was of no one moment, and by a link it could have files of the host's /proc."""
+    volume, target = tmp_path / "volume", tmp_path / "target"
+    volume.mkdir()
+    target.mkdir()
+    (volume / "file").write_text("early")
+    await tree.fill(volume, target, still=SlowToFreeze(volume / "file"))
+    assert (target / "file").read_text() == "late"
