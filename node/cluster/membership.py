@@ -157,6 +157,10 @@ class Membership:
 
         For another life nothing is changed, and the answer is the present one. Older versions name none."""
         node = self._node
+        # The life is told unconfirmed too: the rule checks it. Who refuses here does not contradict a removed server.
+        await node.store.barrier()
+        if (known := rules.find_member(node.store.view(), number)) and life not in (None, known.life):
+            return known.life
         try:
             present = await node.store.transact(
                 lambda draft: rules.forget_vote(draft, number, life), author=f"member:{number}", request="store lost"

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.cluster.conftest import host_of
-from tests.cluster.test_votes import voters
+from tests.cluster.test_late_requests import cluster as cluster
 from tests.harness.daemons import Cluster, within
 
 pytestmark = pytest.mark.slow
@@ -19,7 +19,7 @@ context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 context.load_cert_chain(sys.argv[1] + "/server.crt", sys.argv[1] + "/server.key")
 server = context.wrap_socket(socket.create_server(("", 8443)), server_side=True)
 store = b'{"identity": {"cluster": "forged", "epoch": 1, "member": 3}, "term": 1, "index": 1}'
-body = b'{"metadata": %s, "ballast": [%s0]}' % (store, b"[[[[[[[[[[]]]]]]]]]]," * (3 << 20))
+body = b'{"metadata": %s, "ballast": [%s0]}' % (store, b"[[[[[[[[[[]]]]]]]]]]," * int(sys.argv[2]))
 print("listening", flush=True)
 while True:
     with suppress(OSError), server.accept()[0] as stream:
@@ -39,20 +39,45 @@ async def slowly(*arguments):
 Membership.refetch = slowly
 cli.main()
 """
+_FAR = """
+import trio
+from lxdnode.node import cli
+from lxdnode.raft.errors import Stale
+from lxdnode.raft.log import BARRIER_TIMEOUT, Log
+barrier, commit = Log.barrier, Log.commit
+async def confirm_slowly(log, timeout=BARRIER_TIMEOUT):
+    with trio.move_on_after(timeout):
+        await trio.sleep(0.6)
+        return await barrier(log, timeout)
+    raise Stale(log.state.index)
+async def commit_slowly(*arguments):
+    await trio.sleep(0.6)
+    return await commit(*arguments)
+Log.barrier, Log.commit = confirm_slowly, commit_slowly
+cli.main()
+"""
 
 
 def test_it_does_not_use_up_the_time_in_which_the_others_can_contradict(cluster: Cluster) -> None:
     """Its answer would take longer to decode than they are waited for."""
+    _lie_in_vain(cluster, _BUSY, ballast=3 << 20)
+
+
+def test_it_is_contradicted_by_a_member_whose_majority_is_slow(cluster: Cluster) -> None:
+    """That one commits changes, and has no read confirmed in time."""
+    _lie_in_vain(cluster, _FAR, ballast=0)
+
+
+def _lie_in_vain(cluster: Cluster, honest_program: str, *, ballast: int) -> None:
     gone, honest, away = cluster.members
-    within(15, "all three vote", lambda: len(voters(honest)) == 3)
     away.end()
     honest.delete(f"/1.0/cluster/members/{gone.name}?force=1")
     gone.end()
     honest.end()
-    honest.program = [sys.executable, "-c", _BUSY]
+    honest.program = [sys.executable, "-c", honest_program]
     honest.start().wait_ready()
     shutil.rmtree(away.directory / "raft")
-    argv = [*host_of(gone).enter, sys.executable, "-c", _LIE, str(gone.directory)]
+    argv = [*host_of(gone).enter, sys.executable, "-c", _LIE, str(gone.directory), str(ballast)]
     with subprocess.Popen(argv, stdout=subprocess.PIPE) as liar:
         try:
             assert liar.stdout is not None and liar.stdout.readline()
