@@ -157,18 +157,14 @@ class Membership:
 
         For another life nothing is changed, and the answer is the present one. Older versions name none."""
         node = self._node
-        # The life is told unconfirmed too: the rule checks it. Who refuses here does not contradict a removed server.
-        await node.store.barrier()
-        if (known := rules.find_member(node.store.view(), number)) and life not in (None, known.life):
-            return known.life
         try:
-            present = await node.store.transact(
+            await node.store.transact(
                 lambda draft: rules.forget_vote(draft, number, life), author=f"member:{number}", request="store lost"
             )
         except NotFound as error:  # It would give up for good, and may have joined again under another number.
             raise Unavailable(f"{error}; ask again") from error
-        if present is not None:
-            return present
+        except rules.OtherLife as present:
+            return str(present)
         identity = msgspec.structs.replace(node.log.identity, member=number)
         others = [one for one in rules.members(node.store.view()) if one.number != number]
         return Refetching(identity, node.log.status().term, node.log.state.index, neighbours(others))

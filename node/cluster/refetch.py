@@ -171,7 +171,7 @@ class Refetch:
             with trio.fail_after(ASK_LIMIT):
                 self._answers[other.number] = await self._request(other)
         except (NodeError, msgspec.ValidationError, trio.TooSlowError) as error:
-            self._warn(other, str(error) or "no answer")
+            self._warn(other, str(error)[:500] or "no answer")
 
     def _warn(self, other: Neighbour, words: str) -> None:
         if self._said.get(other.number) != words:
@@ -181,10 +181,8 @@ class Refetch:
     async def _request(self, other: Neighbour) -> Refetching | None:
         """Asks in which life this member is, which it has lost with its store, and then tells of the loss in that."""
         start = await self._tell(other, "unknown")
-        if isinstance(start, str):
+        while isinstance(start, str):  # Again when the other one was behind. `ASK_LIMIT` ends a liar's turn.
             start = await self._tell(other, start)
-        if isinstance(start, str):
-            raise NodeError("an earlier start of this member was recorded meanwhile")
         if start is None or start.members:
             return start
         # One of the first release does not say who they are: then others may have been downgraded to it as well.

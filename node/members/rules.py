@@ -231,16 +231,20 @@ def joining(view: View, name: str) -> Member | None:
     return next((one for _id, one in view.all(MEMBERS) if one.phase == "joining" and one.name == name), None)
 
 
-def forget_vote(draft: Draft, number: int, life: str | None) -> str | None:
+class OtherLife(Exception):
+    """A member is in this life, and not in the one that was named. It is no NodeError, which a majority would have to
+    confirm in haste: a member that fails at that does not contradict a removed server."""
+
+
+def forget_vote(draft: Draft, number: int, life: str | None) -> None:
     """Records that a member lost its store, and so whom it voted for: it has no vote until it is a member again.
 
-    When a `life` is named that is not its present one, nothing is written, and the present one is returned."""
+    OtherLife when a `life` is named that is not its present one."""
     known = _known(draft, number)
     if life not in (None, known.life):
-        return known.life
+        raise OtherLife(known.life)
     phase: Phase = "learner" if known.phase == "member" else known.phase
     draft.put(MEMBERS, str(number), msgspec.structs.replace(known, phase=phase, voter=False))
-    return None
 
 
 def set_phase(draft: Draft, number: int, phase: Phase) -> Member:
