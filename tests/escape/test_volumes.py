@@ -1,6 +1,7 @@
 """Root in a container makes what it wants in its volumes; they lie on the host, where other accounts live."""
 
 import subprocess
+import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -180,3 +181,27 @@ def test_a_copy_of_a_volume_in_use_has_nothing_of_the_hosts_proc(server: Daemon,
         server.lxc("delete", "--force", guest.name)
         for name in ("bait", "catch"):
             server.lxc("storage", "volume", "delete", "default", name, check=False)
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+@pytest.mark.parametrize("kind", ["snapshots", "backups"])
+def test_a_copy_of_a_container_that_only_seems_to_stand_still_has_nothing_of_the_hosts_proc(
+    server: Daemon, guest: Guest, tmp_path: Path, kind: str, is_frozen: bool
+) -> None:
+    """Version 2 calls a group frozen while a rename in a group below still waits for a lock. A process of the host
+    stands for that call here, and for another container that was handed the directory."""
+    subprocess.run(["gcc", "-xc", "-o", tmp_path / "lead", "-"], input=_LEAD_TO_PROC, check=True)
+    guest.power("start")
+    if is_frozen:
+        guest.power("freeze")
+    (guest.rootfs / "real").mkdir()
+    subprocess.run([tmp_path / "lead"], cwd=guest.rootfs, check=True)
+    server.post(f"{guest.url}/{kind}", {"name": "catch"})
+    assert (guest.rootfs / "real").is_symlink()
+    if kind == "snapshots":
+        files = (server.directory / "snapshots" / guest.name / "catch").resolve(strict=True).rglob("*")
+        assert not [file for file in files if file.parent.name == "real" and file.lstat().st_size]
+    else:
+        [backup] = (server.directory / "backups").iterdir()
+        with tarfile.open(backup) as tarball:
+            assert not [file.name for file in tarball if "/real/" in file.name and file.size]

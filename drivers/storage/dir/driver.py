@@ -137,7 +137,8 @@ class Dir(Driver):
             undo.add(f"remove {path}", self._remove, path)
             async with pool.mounted(source) as files:
                 limit = pool.config.get("rsync.bwlimit", "")
-                await tree.fill(files, path, limit=limit, still=still, may_change=source.kind is Kind.CUSTOM)
+                may_change = source.kind in (Kind.CONTAINER, Kind.CUSTOM)
+                await tree.fill(files, path, limit=limit, still=still, may_change=may_change)
             await tree.sync(path)
         return path
 
