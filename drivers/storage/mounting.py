@@ -230,7 +230,7 @@ class Mounting(Driver):
             undo.add(f"remove {target}", self.delete_volume, target)
             async with origin.mounted(source) as files, self.mounted(target) as path:
                 limit = origin.config.get("rsync.bwlimit", "")
-                await tree.fill(files, path, limit=limit, still=still, may_change=source.kind in _LASTING)
+                await tree.fill(files, path, limit=limit, still=still, may_change=source.may_change)
                 await tree.sync(path)
         return self.path(target)
 

@@ -137,8 +137,7 @@ class Dir(Driver):
             undo.add(f"remove {path}", self._remove, path)
             async with pool.mounted(source) as files:
                 limit = pool.config.get("rsync.bwlimit", "")
-                may_change = source.kind in (Kind.CONTAINER, Kind.CUSTOM)
-                await tree.fill(files, path, limit=limit, still=still, may_change=may_change)
+                await tree.fill(files, path, limit=limit, still=still, may_change=source.may_change)
             await tree.sync(path)
         return path
 
