@@ -38,6 +38,11 @@ _PROC = (
     # That process is bubblewrap's. Its `exe` and `map_files` lead to programs and libraries by the host's own mounts.
     *("--tmpfs", "/proc/1", "--remount-ro", "/proc/1"),
 )
+_EMPTY_PROC = (
+    *("--size", "4096", "--tmpfs", "/proc"),
+    *(word for descriptor in range(3, 10) for word in ("--dir", f"/proc/self/fd/{descriptor}")),
+)
+"""The C library does `lchmod` by these names. Here that succeeds, and changes nothing."""
 _WALLS = (
     *("bwrap", "--unshare-pid", "--unshare-ipc", "--cap-drop", "ALL"),
     *(word for right in _RIGHTS for word in ("--cap-add", f"CAP_{right}")),
@@ -71,7 +76,7 @@ async def run(
     has_proc: bool = True,
 ) -> None:
     """Runs `argv` to its end. It may read the trees of `reads` and change those of `writes`. `stdin`, `stdout`: file
-    descriptors. `has_proc`: it sees /proc, with what the kernel tells the host's root there. DriverError."""
+    descriptors. Without `has_proc` its /proc tells nothing of the host, and `lchmod` has no effect. DriverError."""
     name = " ".join(argv[:4])
     async with running(*argv, name=name, reads=reads, writes=writes, stdin=stdin, stdout=stdout, has_proc=has_proc):
         pass
@@ -111,7 +116,7 @@ def _walls(reads: Trees, writes: Trees, calls: bytes, has_proc: bool) -> Iterato
     """The words that come before a tool's own, and the descriptors that go with them. `calls`: its filter."""
     command.require(_WALLS[0])
     descriptors: list[int] = []
-    words = ["prlimit", f"--data={_MEMORY}", *_WALLS, *(_PROC if has_proc else ())]
+    words = ["prlimit", f"--data={_MEMORY}", *_WALLS, *(_PROC if has_proc else _EMPTY_PROC)]
     try:
         for option, trees in (("--ro-bind-fd", reads), ("--bind-fd", writes)):
             for name, path in trees.items():

@@ -64,11 +64,6 @@ class Volume:
     config: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     @property
-    def may_change(self) -> bool:
-        """Whether containers can reach its files."""
-        return self.kind in (Kind.CONTAINER, Kind.CUSTOM)
-
-    @property
     def path(self) -> PurePath:
         """Where it lies, relative to the pool's mount point."""
         return PurePath(DIRECTORIES[self.kind][0], self.name)

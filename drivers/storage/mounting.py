@@ -229,8 +229,7 @@ class Mounting(Driver):
             await self.create_volume(await self._fitted(target, source, origin))
             undo.add(f"remove {target}", self.delete_volume, target)
             async with origin.mounted(source) as files, self.mounted(target) as path:
-                limit = origin.config.get("rsync.bwlimit", "")
-                await tree.fill(files, path, limit=limit, still=still, may_change=source.may_change)
+                await tree.fill(files, path, limit=origin.config.get("rsync.bwlimit", ""), still=still)
                 await tree.sync(path)
         return self.path(target)
 

@@ -19,7 +19,7 @@ from lxdnode.drivers.storage.base import Still, is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.rsync import VANISHED
 
-_OPTIONS = ("-a", "-HAX", "--sparse", "--devices", "--delete", "--numeric-ids", "--stderr=all")
+_OPTIONS = ("-a", "-HAX", "--sparse", "--devices", "--delete", "--checksum", "--numeric-ids", "--stderr=all")
 """Without the last, the process that writes hands its complaint to another one, which may be ended before it tells."""
 _FILL = ("-dR", "--preserve=mode,ownership,timestamps,links,xattr", "--reflink=auto")
 _SLEEP = ("clock_nanosleep",)
@@ -33,20 +33,15 @@ _PAUSE = 0.2
 """Seconds for which a container stands still at first, in the hope that this is all."""
 
 
-async def fill(
-    source: Path, target: Path, *, limit: str = "", still: Still | None = None, may_change: bool = False
-) -> None:
+async def fill(source: Path, target: Path, *, limit: str = "", still: Still | None = None) -> None:
     """As `copy`, for a `target` that is empty: cp is faster than rsync. What cp cannot do (a file
     vanished, an attribute that the target does not take), rsync finishes, or says why not.
 
     `still`: the source is a container that runs, and the copy is of one moment. A small one stands still for it; a
     large one goes on while most is copied, and stands still for the rest. Its root can hold the tool up meanwhile: a
-    file that becomes a pipe is opened, and nobody writes to it. When the container ends, the rest is copied anew.
-
-    `may_change`: containers may reach the source, frozen or not. By a link they could have cp copy files of /proc, so
-    it gets none, as with `still`. Rejected: that for all sources. cp then leaves read-only directories to rsync."""
+    file that becomes a pipe is opened, and nobody writes to it. When the container ends, the rest is copied anew."""
     if still is None:
-        await _fill(source, target, limit, has_proc=not may_change)
+        await _fill(source, target, limit)
     elif not await _fill_at_once(source, target, limit, still):
         async with still():
             await copy(source, target, limit=limit)
@@ -59,7 +54,7 @@ async def _fill_at_once(source: Path, target: Path, limit: str, still: Still) ->
     async def work() -> None:
         nonlocal is_copied
         with suppress(DriverError):  # The second time will do, or say why not.
-            await _fill(source, target, limit, has_proc=False)
+            await _fill(source, target, limit)
             is_copied = True
         ended.set()
 
@@ -78,26 +73,22 @@ async def _fill_at_once(source: Path, target: Path, limit: str, still: Still) ->
     return in_time
 
 
-async def _fill(source: Path, target: Path, limit: str, *, has_proc: bool) -> None:
+async def _fill(source: Path, target: Path, limit: str) -> None:
     if limit not in ("", "0"):
         await copy(source, target, limit=limit)
         return
     reads, writes = {"/source": source}, {"/target": target}
     try:
-        await jail.run("cp", *_FILL, "/source/.", "/target/", reads=reads, writes=writes, has_proc=has_proc)
+        await jail.run("cp", *_FILL, "/source/.", "/target/", reads=reads, writes=writes, has_proc=False)
     except DriverError:
-        await _rsync(source, target, "--modify-window=-1")  # What cp has finished has its time, and is not read again.
+        await copy(source, target)
 
 
 async def copy(source: Path, target: Path, *, limit: str = "") -> None:
     """Makes `target` (a directory that exists) equal to `source`; `limit` is `rsync.bwlimit` of the source's pool.
 
     Files that vanish meanwhile are no failure: the source may be a container that runs."""
-    await _rsync(source, target, "--checksum", "--bwlimit", limit or "0")
-
-
-async def _rsync(source: Path, target: Path, *options: str) -> None:
-    words = ("rsync", *_OPTIONS, *options, "/source/", "/target/")
+    words = ("rsync", *_OPTIONS, "--bwlimit", limit or "0", "/source/", "/target/")
     reads, writes = {"/source": source}, {"/target": target}
     async with jail.running(*words, name="rsync", reads=reads, writes=writes, allowed=(0, VANISHED), denied=_SLEEP):
         pass

@@ -1,5 +1,6 @@
 """Tools walk the trees of containers that run: a directory that becomes a link at the right moment leads nowhere."""
 
+import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -114,3 +115,19 @@ async def test_nothing_is_kept_that_was_copied_before_a_container_stood_still(tm
     (volume / "file").write_text("early")
     await tree.fill(volume, target, still=SlowToFreeze(volume / "file"))
     assert (target / "file").read_text() == "late"
+
+
+async def test_cp_needs_no_help_with_directories_that_are_read_only(tmp_path: Path) -> None:
+    """It has no real /proc. rsync, which takes over when it fails, would read this hole for minutes."""
+    volume, target = tmp_path / "volume", tmp_path / "target"
+    (volume / "root/closed").mkdir(parents=True)
+    target.mkdir()
+    with (volume / "root/closed/sparse").open("wb") as file:
+        file.truncate(1 << 40)
+    os.mkfifo(volume / "root/pipe")
+    modes = {"root": 0o2555, "root/closed": 0, "root/closed/sparse": 0o4444, "root/pipe": 0o462}
+    for name, mode in modes.items():
+        (volume / name).chmod(mode)
+    with trio.fail_after(20):
+        await tree.fill(volume, target)
+    assert {name: (target / name).stat().st_mode & 0o7777 for name in modes} == modes

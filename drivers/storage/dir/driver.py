@@ -136,8 +136,7 @@ class Dir(Driver):
             await self._make_directory(target)
             undo.add(f"remove {path}", self._remove, path)
             async with pool.mounted(source) as files:
-                limit = pool.config.get("rsync.bwlimit", "")
-                await tree.fill(files, path, limit=limit, still=still, may_change=source.may_change)
+                await tree.fill(files, path, limit=pool.config.get("rsync.bwlimit", ""), still=still)
             await tree.sync(path)
         return path
 

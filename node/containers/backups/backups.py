@@ -82,7 +82,7 @@ class Backups:
             volume = self._storage.container_path(found.container.pool, found.name)
             if live:
                 await trio.Path(stage).mkdir(mode=0o700)
-                await tree.fill(volume, stage, still=pause(live), may_change=True)
+                await tree.fill(volume, stage, still=pause(live))
             else:
                 await self._pack(id, found, volume, container_only, compressor)
         if live:
