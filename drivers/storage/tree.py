@@ -21,6 +21,8 @@ from lxdnode.drivers.storage.rsync import VANISHED
 
 _OPTIONS = ("-a", "-HAX", "--sparse", "--devices", "--delete", "--checksum", "--numeric-ids", "--stderr=all")
 """Without the last, the process that writes hands its complaint to another one, which may be ended before it tells."""
+_LIST_FIRST = "--no-inc-recursive"
+"""No file is copied again that is there under another of its names."""
 _FILL = ("-dR", "--preserve=mode,ownership,timestamps,links,xattr", "--reflink=auto")
 _SLEEP = ("clock_nanosleep",)
 """When its work is done, rsync sleeps twice for 20 ms before it looks whether its other processes have ended. Where it
@@ -43,6 +45,7 @@ async def fill(source: Path, target: Path, *, limit: str = "", still: Still | No
     if still is None:
         await _fill(source, target, limit)
     elif not await _fill_at_once(source, target, limit, still):
+        await prepare_refill(target)
         async with still():
             await copy(source, target, limit=limit)
 
@@ -88,7 +91,7 @@ async def copy(source: Path, target: Path, *, limit: str = "") -> None:
     """Makes `target` (a directory that exists) equal to `source`; `limit` is `rsync.bwlimit` of the source's pool.
 
     Files that vanish meanwhile are no failure: the source may be a container that runs."""
-    words = ("rsync", *_OPTIONS, "--bwlimit", limit or "0", "/source/", "/target/")
+    words = ("rsync", *_OPTIONS, _LIST_FIRST, "--bwlimit", limit or "0", "/source/", "/target/")
     reads, writes = {"/source": source}, {"/target": target}
     async with jail.running(*words, name="rsync", reads=reads, writes=writes, allowed=(0, VANISHED), denied=_SLEEP):
         pass

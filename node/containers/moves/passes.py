@@ -10,7 +10,7 @@ from urllib.parse import quote
 import structlog
 
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.storage import rsync
+from lxdnode.drivers.storage import rsync, tree
 from lxdnode.node.members.peers import Peers
 from lxdnode.node.migration.dial import upgraded
 from lxdnode.node.migration.files import Files
@@ -31,10 +31,13 @@ async def send(volume: Path, socket: Socket, *, is_last: bool) -> None:
 
 
 async def receive(peers: Peers, member: int, id: str, volume: Path, *, is_last: bool) -> None:
-    """Makes a volume equal to that of a container which another member sends. DriverError or NodeError."""
+    """Makes a volume equal to that of a container which another member sends, or ready for the last pass.
+    DriverError or NodeError."""
     path = f"/internal/containers/{quote(id, safe='')}/files?last={int(is_last)}"
     async with peers.connected(member) as stream, upgraded(stream, path) as socket:
-        await rsync.receive(volume, Files(socket), features=features(is_last))
+        await rsync.receive(volume, Files(socket), features=features(is_last), list_first=is_last)
+    if not is_last:
+        await tree.prepare_refill(volume)  # Now, while the container still runs.
 
 
 def features(is_last: bool) -> frozenset[str]:

@@ -1,0 +1,67 @@
+"""A container that runs is copied in two passes, and may part hard links between them."""
+
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+from lxdnode.drivers.storage import tree
+from lxdnode.node.containers.moves import passes
+from tests.harness.joined import joined
+
+
+class Container:
+    """Its `secret` becomes a file of its own once it has been copied. `shared` keeps all of its names."""
+
+    def __init__(self, folder: Path) -> None:
+        self.source, self.target = folder / "source", folder / "target"
+        self.source.mkdir()
+        self.target.mkdir()
+        for name in ("template", "shared"):
+            (self.source / name).write_text(name)
+        (self.source / "secret").hardlink_to(self.source / "template")
+        for number in range(5):
+            (self.source / str(number)).mkdir()
+            (self.source / f"{number}/shared").hardlink_to(self.source / "shared")
+
+    @asynccontextmanager
+    async def __call__(self) -> AsyncIterator[None]:
+        if copied := next(self.target.rglob("shared"), None):
+            self.inode = copied.stat().st_ino
+            (self.source / "secret").unlink()
+            shutil.copy(self.source / "template", self.source / "secret")
+            (self.source / "secret").chmod(0o600)
+        yield
+
+    async def ended(self) -> None:
+        await trio.sleep_forever()
+
+    def check_copy(self) -> None:
+        secret, shared = ((self.target / name).stat() for name in ("secret", "shared"))
+        assert (secret.st_nlink, secret.st_mode & 0o777) == (1, 0o600)
+        assert (shared.st_nlink, shared.st_ino) == (6, self.inode)  # It was not copied again.
+
+
+async def test_a_copy_has_them_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tree, "_PAUSE", 0)
+    container = Container(tmp_path)
+    await tree.fill(container.source, container.target, still=container)
+    container.check_copy()
+
+
+async def test_a_move_has_them_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    container, (here, there) = Container(tmp_path), joined()
+    sending, receiving = await here.get("files"), await there.get("files")
+    peers: Any = SimpleNamespace(connected=nullcontext)
+    monkeypatch.setattr(passes, "upgraded", lambda _stream, _path: nullcontext(receiving))
+    for is_last in (False, True):
+        async with container(), trio.open_nursery() as nursery:
+            nursery.start_soon(partial(passes.send, container.source, sending, is_last=is_last))
+            await passes.receive(peers, 1, "id", container.target, is_last=is_last)
+    container.check_copy()
