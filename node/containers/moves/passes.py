@@ -35,7 +35,7 @@ async def receive(peers: Peers, member: int, id: str, volume: Path, *, is_last: 
     DriverError or NodeError."""
     path = f"/internal/containers/{quote(id, safe='')}/files?last={int(is_last)}"
     async with peers.connected(member) as stream, upgraded(stream, path) as socket:
-        await rsync.receive(volume, Files(socket), features=features(is_last), list_first=is_last)
+        await rsync.receive(volume, Files(socket), features=features(is_last), list_first=True)
     if not is_last:
         await tree.prepare_refill(volume)  # Now, while the container still runs.
 
