@@ -21,6 +21,7 @@ class Disk:
         self._image = Path(f"{directory}.disk")
         self._kept = Path(f"{directory}.kept")
         self._ballast = directory / "ballast"
+        self._is_filled = False
 
     def make(self) -> None:
         """An empty one, mounted."""
@@ -43,6 +44,8 @@ class Disk:
         """Mounts what was kept."""
         self._kept.rename(self._image)
         self._mount()
+        if not self._is_filled:  # The deletion may be lost. Rejected: to sync it, which keeps the daemon's writes too.
+            self.free()
 
     def _mount(self) -> None:
         run("mount", "-o", "loop,commit=300", str(self._image), str(self._directory))
@@ -53,12 +56,15 @@ class Disk:
 
     def fill(self) -> None:
         """Leaves no room."""
+        self._is_filled = True
         for size in (_BLOCK, 256):
             with open(self._ballast, "ab", buffering=0) as file, suppress(OSError):
                 while True:
                     file.write(bytes(size))
 
     def free(self) -> None:
+        """Gives the room back, for good."""
+        self._is_filled = False
         self._ballast.unlink(missing_ok=True)
 
     def flip(self, chance: float) -> str:
