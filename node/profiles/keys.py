@@ -43,6 +43,9 @@ CONTAINER_KEYS = Table(
         Key(
             "boot.stop.priority", integer, "0", live=True, extension="container_stop_priority", doc="Higher stops first"
         ),
+        Key("cloud-init.network-config", live=True, extension="cloud_init", doc="cloud-init's network configuration"),
+        Key("cloud-init.user-data", live=True, extension="cloud_init", doc="cloud-init's user data"),
+        Key("cloud-init.vendor-data", live=True, extension="cloud_init", doc="cloud-init's vendor data"),
         Key("environment.*", live=True, doc="Environment of init and of what exec runs"),
         Key("image.*", live=True, extension="container_image_properties", doc="Properties of the image"),
         Key("limits.cpu", cpus, live=True, doc="Number of CPUs, or a list of them (`0-1,3`)"),
@@ -89,6 +92,7 @@ CONTAINER_KEYS = Table(
         Key("volatile.apply_quota", size, doc="A root disk size that waits for the next start"),
         Key("volatile.apply_template", doc="The template trigger of the next start"),
         Key("volatile.base_image", doc="Fingerprint of the image"),
+        Key("volatile.cloud-init.instance-id", doc="cloud-init runs its first-boot steps again when this changes"),
         Key("volatile.idmap.base", doc="First id of the map that the next start uses"),
         Key("volatile.idmap.next", doc="The map that the next start uses, as JSON"),
         Key("volatile.last_state.idmap", doc="The map that the root file system is shifted by, as JSON"),
@@ -103,7 +107,7 @@ CONTAINER_KEYS = Table(
 LATER = tuple(
     Key(name)
     for name in """
-        boot.debug_edk2 cloud-init.* cluster.evacuate limits.hugepages.* linux.sysctl.* migration.stateful
+        boot.debug_edk2 cluster.evacuate limits.hugepages.* linux.sysctl.* migration.stateful
         security.agent.metrics security.csm security.secureboot security.sev security.sev.* snapshots.expiry
         snapshots.pattern snapshots.schedule snapshots.schedule.stopped security.syscalls.allow security.syscalls.deny
         security.syscalls.deny_compat security.syscalls.deny_default security.syscalls.intercept.*

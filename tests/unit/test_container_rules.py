@@ -104,7 +104,7 @@ def test_keys_of_newer_servers_are_kept_and_never_stand_in_the_way(world: World)
     with pytest.raises(NodeError, match="Invalid device configuration key for disk: io.cache"):
         world.update("c1", devices={"root": plugged["root"] | {"io.cache": "none"}})
     world.do(lambda draft: rules.check_with_profiles(draft, "c1", HOST))
-    world.do(lambda draft: profile_rules.create(draft, Profile(name="new", config={"cloud-init.user-data": "x"})))
+    world.do(lambda draft: profile_rules.create(draft, Profile(name="new", config={"boot.debug_edk2": "true"})))
     world.update("c1", config={}, devices=ROOT, profiles=["default", "new"])
     with pytest.raises(Invalid, match="Unknown configuration key: cluod-init"):
         world.do(lambda draft: profile_rules.create(draft, Profile(name="typo", config={"cluod-init.user-data": "x"})))
