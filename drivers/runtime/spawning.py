@@ -35,14 +35,23 @@ class Spawner:
     async def _keep(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         while True:
             ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            with theirs:
+            with theirs, open(_interposer(), "rb") as interposer:  # noqa: ASYNC230 - once per spawner
                 # Isolated and without `site`, whose imports each fork would copy (see spawner.py).
                 command = [sys.executable, "-I", "-S", "-c", _START, *_directories()]
                 # In a session of its own: a command could open the terminal of who started the daemon as /dev/tty,
                 # and type there. Of our environment it needs what finds liblxc's programs and hooks' tools.
-                environment = {"PATH": os.environ.get("PATH") or os.defpath}
+                environment = {
+                    "PATH": os.environ.get("PATH") or os.defpath,
+                    # By descriptor, because LD_PRELOAD cannot express a path that contains a space or a colon.
+                    "LD_PRELOAD": f"/proc/self/fd/{interposer.fileno()}",
+                }
                 process = await trio.lowlevel.open_process(
-                    command, stdin=theirs.fileno(), cwd="/", env=environment, start_new_session=True
+                    command,
+                    stdin=theirs.fileno(),
+                    pass_fds=[interposer.fileno()],
+                    cwd="/",
+                    env=environment,
+                    start_new_session=True,
                 )
             self._socket, self.pid = trio.socket.from_stdlib_socket(ours), process.pid
             self._ready.set()
@@ -143,6 +152,18 @@ class Channel:
     def take_descriptor(self) -> int:
         """The first descriptor that came with an answer and was not taken; the caller closes it."""
         return self._descriptors.popleft()
+
+
+def _interposer() -> str:
+    """Return the path of the library built from `interposer.c`.
+
+    Raises:
+        DriverError: The library has not been built.
+    """
+    library = importlib.util.find_spec("lxdnode.drivers.runtime._interposer")
+    if library is None or library.origin is None:
+        raise DriverError("Cannot run containers: the liblxc interposer is not built. Install lxd-node with pip")
+    return library.origin
 
 
 def _directories() -> list[str]:
