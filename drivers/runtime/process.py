@@ -69,6 +69,9 @@ class Process:
         try:
             await trio.lowlevel.wait_readable(own)
         finally:
+            # close() removes an epoll registration only with the last duplicate of the file. After a cancelled wait it
+            # would still report EPOLLHUP under this number, and wake whichever task has the number by then.
+            trio.lowlevel.notify_closing(own)
             os.close(own)
 
     def signal(self, number: int) -> bool:
