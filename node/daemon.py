@@ -55,6 +55,7 @@ from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.bookmark import read_bookmark
 from lxdnode.node.store.store import Store
 from lxdnode.node.version import VERSION
+from lxdnode.node.watchdog import watch_event_loop
 from lxdnode.node.wire import keypair
 from lxdnode.node.wire.keypair import KeyPair
 from lxdnode.raft import framing
@@ -86,9 +87,14 @@ def run(directory: Path, *, logfile: str | None, group: str | None, level: str) 
     _close_folders(directory)
     logs.check_own(directory / "logs")
     try:
-        trio.run(_Daemon(directory, group, events).main)
+        trio.run(_run_watched, _Daemon(directory, group, events))
     except (NodeError, ExceptionGroup) as error:
         raise NodeError(_words(error)) from error
+
+
+async def _run_watched(daemon: "_Daemon") -> None:
+    with watch_event_loop():
+        await daemon.main()
 
 
 def _words(error: Exception) -> str:
