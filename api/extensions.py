@@ -150,6 +150,7 @@ BEYOND = (
     Extension("storage_pool_loop_resize", "proven"),
     Extension("storage_shifted", "proven"),
     Extension("custom_block_volumes", "proven"),
+    Extension("linux_sysctl", "proven"),
 )
 EXTENSIONS = (*LEVEL, *BEYOND)
 ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]

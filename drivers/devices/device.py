@@ -53,6 +53,11 @@ def no_more_rules(device: Device) -> None:
     """The rule of a type whose keys bind nothing together."""
 
 
+def all_keys_used(device: Device) -> list[str]:
+    """The `unused` function of a type whose keys apply to every device."""
+    return []
+
+
 def nothing_to_see(device: Device, pools: Path | None) -> None:
     """The look of a type that needs nothing of its host to be valid."""
 
@@ -82,7 +87,8 @@ class DeviceType:
     whose coming and going decides whether it is, or which parts it has.
     `look`, `is_there` and `watched` are told where the pools are, and go into none: a container can keep who does
     waiting for ever.
-    `many`: it stands for whatever matches on the host, so its parts change while its entry does not."""
+    `many`: it stands for whatever matches on the host, so its parts change while its entry does not.
+    `unused` returns the keys of an entry that exist for the type but have no effect on this device."""
 
     name: str
     keys: tuple[Key, ...]
@@ -93,6 +99,7 @@ class DeviceType:
     is_there: Callable[[Device, Path], bool] = always
     watched: Callable[[Device, Path], list[Path]] = nothing
     many: bool = False
+    unused: Callable[[Device], list[str]] = all_keys_used
 
     @cached_property
     def table(self) -> Table:

@@ -156,6 +156,7 @@ DISK = DeviceType(
         Key("optional", boolean, "false", doc="Whether the source may be missing"),
         Key("recursive", boolean, "false", doc="Whether mounts below the source come along"),
         Key("propagation", propagation, "private", extension="container_mount_propagation"),
+        Key("boot.priority", live=True, doc="For virtual machines only; LXD ignores it for containers too"),
         Key("limits.read", rate, live=True, doc="Bytes per second, or `Niops`"),
         Key("limits.write", rate, live=True, doc="Bytes per second, or `Niops`"),
         Key("limits.max", rate, live=True, doc="Both directions"),

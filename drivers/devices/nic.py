@@ -12,6 +12,7 @@ from lxdnode.drivers.config import (
     bits,
     boolean,
     interface_name,
+    is_false,
     is_true,
     mac_address,
     or_words,
@@ -45,6 +46,25 @@ def _check(device: Device) -> None:
         raise ValueError(f"Bad nic type: {kind}")
     if kind != "p2p" and not device.get("parent"):
         raise ValueError(f"Missing parent for {kind} type nic")
+
+
+_ONLY_FOR = {
+    "parent": ("bridged", "macvlan", "physical", "sriov"),
+    "vlan": ("bridged", "macvlan", "physical", "sriov"),
+    "host_name": ("bridged", "p2p"),
+    "ipv4.address": ("bridged",),
+    "ipv6.address": ("bridged",),
+    "security.mac_filtering": ("bridged", "sriov"),
+}
+"""The keys that only some NIC types act on."""
+
+
+def _unused(device: Device) -> list[str]:
+    kind = wired(device).get("nictype", "")
+    keys = [key for key, kinds in _ONLY_FOR.items() if device.get(key) and kind not in kinds]
+    # Turning a filter off is always honoured, and MAAS takes the static address of any NIC type.
+    keys = [key for key in keys if not (key.startswith("security.") and is_false(device[key]))]
+    return [key for key in keys if not device.get(f"maas.subnet.{key.removesuffix('.address')}")]
 
 
 def _start(plug: Plug) -> list[Part]:
@@ -168,10 +188,12 @@ NIC = DeviceType(
         Key("ipv4.address", address, live=True, extension="network", doc="Static lease"),
         Key("ipv6.address", address, live=True, extension="network", doc="Static lease"),
         Key("security.mac_filtering", boolean, "false", extension="network"),
+        Key("boot.priority", live=True, doc="For virtual machines only; LXD ignores it for containers too"),
         Key("maas.subnet.ipv4", live=True, extension="maas_network", doc="Subnet of MAAS to be registered in"),
         Key("maas.subnet.ipv6", live=True, extension="maas_network", doc="Subnet of MAAS to be registered in"),
     ),
     _check,
     _start,
     _set,
+    unused=_unused,
 )

@@ -42,6 +42,10 @@ def validate_devices(devices: Mapping[str, Device], expanded: bool = False, pool
             raise ValueError(f"Invalid device type for device '{name}'")
         DEVICE_TYPES[kind].table.validate(device)
         DEVICE_TYPES[kind].rule(device)
+        for key in DEVICE_TYPES[kind].unused(device):
+            raise ValueError(
+                f'Device validation failed for "{name}": "{key}" has no effect on this type of {kind}. Remove the key'
+            )
         if expanded:
             DEVICE_TYPES[kind].look(device, pools)
         if kind == "disk" and not expanded:
@@ -75,10 +79,23 @@ def _check_name(name: str) -> None:
         raise ValueError(f'Device validation failed for "{name}": Name {words}')
 
 
-def known_devices(devices: Mapping[str, Device]) -> dict[str, Device]:
-    """Devices without the keys that their types do not have here."""
-    kinds = {name: DEVICE_TYPES.get(device.get("type", "")) for name, device in devices.items()}
-    return {name: kind.table.known(devices[name]) if kind else devices[name] for name, kind in kinds.items()}
+def without_kept_keys(devices: Mapping[str, Device], previous: Mapping[str, Device]) -> dict[str, Device]:
+    """Return the devices without the unsupported keys that they already had, with the same value, in `previous`.
+
+    Validating the result refuses new unsupported keys, but not an edit of a device that was imported with one."""
+    result: dict[str, Device] = {}
+    for name, device in devices.items():
+        kept = _unsupported(device) & _unsupported(previous.get(name, {}))
+        result[name] = {key: value for key, value in device.items() if (key, value) not in kept}
+    return result
+
+
+def _unsupported(device: Device) -> set[tuple[str, str]]:
+    kind = DEVICE_TYPES.get(device.get("type", ""))
+    if kind is None:
+        return set()
+    unused = kind.unused(device)
+    return {(key, value) for key, value in device.items() if key in unused or kind.table.find(key) is None}
 
 
 def root_disk(devices: Mapping[str, Device]) -> tuple[str, Device]:

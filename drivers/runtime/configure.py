@@ -179,6 +179,7 @@ class Configuration:
     raw: str = ""
     environment: Mapping[str, str] = field(default_factory=dict)
     kernel_limits: Mapping[str, str] = field(default_factory=dict)
+    sysctls: Mapping[str, str] = field(default_factory=dict)
     limits: tuple[Setting, ...] = ()
     parts: tuple[Part, ...] = ()
 
@@ -197,6 +198,7 @@ def render(configuration: Configuration, layout: Layout) -> str:
         *_security(configuration, layout),
         *(f"lxc.environment = {name}={value}" for name, value in configuration.environment.items()),
         *(f"lxc.prlimit.{name} = {value}" for name, value in configuration.kernel_limits.items()),
+        *(f"lxc.sysctl.{name} = {value}" for name, value in configuration.sysctls.items()),
         *_limits(configuration.limits, layout),
         *_nics((part for part in configuration.parts if isinstance(part, Nic)), configuration.gate),
         *_mounts(part for part in configuration.parts if isinstance(part, Mount)),

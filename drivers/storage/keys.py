@@ -122,6 +122,7 @@ VOLUME = Table(
 # A key, or the family below a prefix, that only some drivers take; every driver takes the others.
 _POOL_DRIVERS = {
     "size": ("btrfs", "lvm", "zfs"),
+    "btrfs.": ("btrfs",),
     "lvm.": ("lvm",),
     "volume.block.": ("lvm", "ceph"),
     "volume.size": ("lvm", "ceph"),

@@ -9,10 +9,14 @@ from urllib.parse import quote
 from lxdnode.node.cli.client import ApiError, Client
 
 Preseed = dict[str, Any]
+_SECTIONS = ("config", "networks", "storage_pools", "profiles", "cluster")
 
 
 def apply(client: Client, preseed: Preseed) -> None:
     """Carries a preseed out. ApiError with the words of the step that failed; nothing of it stays then."""
+    for section, content in preseed.items():
+        if content and section not in _SECTIONS:
+            raise ApiError(f'Cannot apply the preseed: section "{section}" is not supported. Remove it', 400)
     undo: list[Callable[[], object]] = []
     try:
         _apply_config(client, preseed.get("config") or {}, undo)

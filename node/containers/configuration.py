@@ -11,7 +11,7 @@ from typing import Any
 from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic import wired
-from lxdnode.drivers.devices.registry import known_devices, root_disk, validate_devices
+from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
 from lxdnode.drivers.network.addresses import is_within
 from lxdnode.node.containers.records import Config, Container, Devices, Expanded, overlay
 from lxdnode.node.errors import Invalid, NodeError, NotFound
@@ -36,15 +36,14 @@ def validated(
     """The expanded maps, after the local and the expanded ones were validated, and that the pools which disks name are
     there. NodeError with LXD's words.
 
-    Keys that do not exist here are refused, unless they `was` there before: a newer server has brought them. They are
-    kept, and nobody acts upon them."""
+    Unsupported keys are refused unless they are in `was`, the configuration that the container had before or was
+    imported with. `unsupported.py` decides whether it may start with them."""
     try:
         validate_config(_judged(CONTAINER_KEYS.known(config), config, was[0]))
-        known = known_devices(devices)
-        validate_devices({name: _judged(known[name], device, was[1].get(name, {})) for name, device in devices.items()})
+        validate_devices(without_kept_keys(devices, was[1]))
         expanded, plugged = overlay(profiles, config, devices)
         validate_config(CONTAINER_KEYS.known(expanded))
-        validate_devices(known_devices(plugged), expanded=True, pools=pools)
+        validate_devices(without_kept_keys(plugged, plugged), expanded=True, pools=pools)
     except ValueError as error:
         raise NodeError(str(error)) from None
     for device in plugged.values():

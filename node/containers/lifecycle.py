@@ -13,7 +13,7 @@ import trio
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.undo import Undo
-from lxdnode.node.containers import rules
+from lxdnode.node.containers import rules, unsupported
 from lxdnode.node.containers.data import Data, root_size
 from lxdnode.node.containers.intents import check_finished
 from lxdnode.node.containers.moves.transfers import Transfers
@@ -29,7 +29,6 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.images.images import Images
 from lxdnode.node.networks.networks import Networks
 from lxdnode.node.node import Node
-from lxdnode.node.profiles.keys import CONTAINER_KEYS
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
 
@@ -83,10 +82,8 @@ class Lifecycle:
                     undo=undo,
                 )
         self.data.forget_intent(id)
-        if newer := wanted.config.keys() - CONTAINER_KEYS.known(wanted.config):
-            logger.warning(
-                "keys of a newer server are kept and not acted upon", container=wanted.name, keys=sorted(newer)
-            )
+        if kept := [str(setting) for setting in unsupported.find(container.config, container.devices)]:
+            logger.warning("container was created with unsupported keys", container=wanted.name, keys=kept)
         if isinstance(origin, Image):
             self.runner.look_after(self._record_use, origin.fingerprint)
 
@@ -239,6 +236,7 @@ class Lifecycle:
             raise NodeError("container is not running")
         async with self.exclusive(id, "restart"):
             self.runner.check_addresses(id)  # It runs on when it could not start again.
+            unsupported.check_restrictions(self._get(id))
             await self._end(id, live, timeout, force, power="RUNNING")
             try:
                 await self.runner.start(id)

@@ -18,7 +18,7 @@ from lxdnode.drivers.devices.nic import wired
 from lxdnode.drivers.host.idmap import Range
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.storage.keys import known_volume_keys
-from lxdnode.node.containers import configuration, names, volatile
+from lxdnode.node.containers import configuration, names, unsupported, volatile
 from lxdnode.node.containers.backups import rules as backup_rules
 from lxdnode.node.containers.records import (
     CONTAINERS,
@@ -175,6 +175,7 @@ def update(
     expanded, plugged = configuration.validated(draft, own, local, [profile for _, profile in found], was, host.pools)
     configuration.check_root_disk(old.container, plugged, local)
     if not is_restored:
+        unsupported.check_none_added(old, expanded, plugged)
         configuration.check_addresses(draft, old.container.member, plugged, old.devices)
     kept = volatile.fill(draft, id, volatile.replace(old.status.volatile, kept), plugged)
     if any(old.config.get(key) != expanded.get(key) for key in volatile.MAP_KEYS):

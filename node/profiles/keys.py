@@ -22,9 +22,29 @@ from lxdnode.drivers.config import (
     uint32,
 )
 from lxdnode.drivers.host.idmap import parse_raw
+from lxdnode.drivers.runtime import seccomp
 
 UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
 """The variable of the daemon's environment that, as `true`, has every container keep a user namespace."""
+
+SYSCTL = "linux.sysctl."
+_NAMESPACED_SYSCTLS = """
+    net.* fs.mqueue.* kernel.domainname kernel.msgmax kernel.msgmnb kernel.msgmni kernel.sem kernel.shm_rmid_forced
+    kernel.shmall kernel.shmmax kernel.shmmni
+""".split()
+"""The sysctls of the network, IPC and UTS namespaces. In a privileged container any other would change the host."""
+_SYSCTL_NAME = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)+")
+_VM_ONLY = """
+    agent.nic_config boot.debug_edk2 limits.memory.hugepages migration.stateful raw.qemu raw.qemu.conf
+    security.agent.metrics security.csm security.secureboot security.sev security.sev.*
+""".split()
+"""LXD ignores these keys for containers too. They appear in profiles that are shared with virtual machines."""
+
+
+def _one_line(value: str) -> None:
+    if not value.replace("\t", " ").isprintable():
+        raise ValueError(f"Invalid sysctl value {value!r}: it must be a single line")
+
 
 CONTAINER_KEYS = Table(
     "Unknown configuration key: {key}",
@@ -66,6 +86,7 @@ CONTAINER_KEYS = Table(
         ),
         Key("limits.processes", integer, live=True, doc="Most processes; unset: a quarter of what the host can have"),
         Key("linux.kernel_modules", live=True, doc="Modules to load before the start, separated by commas"),
+        *(Key(SYSCTL + name, _one_line, extension="linux_sysctl") for name in _NAMESPACED_SYSCTLS),
         Key("migration.incremental.memory", boolean, "false", live=True, extension="migration_pre_copy"),
         Key("migration.incremental.memory.goal", uint32, "70", live=True, extension="migration_pre_copy"),
         Key("migration.incremental.memory.iterations", uint32, "10", live=True, extension="migration_pre_copy"),
@@ -84,6 +105,10 @@ CONTAINER_KEYS = Table(
         Key("security.nesting", boolean, "false", doc="Whether containers may run inside"),
         Key("security.privileged", boolean, "false", doc="Without a user namespace"),
         Key("security.protection.delete", boolean, "false", live=True, extension="container_protection_delete"),
+        Key("security.syscalls.allow", doc="The only system calls that are allowed, one per line"),
+        Key("security.syscalls.deny", doc="System calls to deny, one per line"),
+        Key("security.syscalls.deny_compat", boolean, "false", doc="Deny calls that only 32-bit ABIs have"),
+        Key("security.syscalls.deny_default", boolean, "true", doc="Deny the default list of system calls"),
         Key("security.syscalls.blacklist", extension="container_syscall_filtering"),
         Key("security.syscalls.blacklist_compat", boolean, "false", extension="container_syscall_filtering"),
         Key("security.syscalls.blacklist_default", boolean, "true", extension="container_syscall_filtering"),
@@ -100,22 +125,10 @@ CONTAINER_KEYS = Table(
         Key("volatile.*.host_name", anything),
         Key("volatile.*.hwaddr", anything),
         Key("volatile.*.name", anything),
+        *(Key(name, live=True, doc="For virtual machines only") for name in _VM_ONLY),
     ],
 )
 """Every key that a container takes; a profile takes them all but `volatile.*` and `image.*`."""
-
-LATER = tuple(
-    Key(name)
-    for name in """
-        boot.debug_edk2 cluster.evacuate limits.hugepages.* linux.sysctl.* migration.stateful
-        security.agent.metrics security.csm security.secureboot security.sev security.sev.* snapshots.expiry
-        snapshots.pattern snapshots.schedule snapshots.schedule.stopped security.syscalls.allow security.syscalls.deny
-        security.syscalls.deny_compat security.syscalls.deny_default security.syscalls.intercept.*
-    """.split()
-)
-"""Keys that newer servers have: a profile that comes from one keeps them, and nobody acts upon them."""
-
-_SYSCALLS = "security.syscalls."
 
 
 def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
@@ -126,24 +139,25 @@ def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
         for kind in ("volatile", "image"):
             if name.startswith(f"{kind}."):
                 raise InvalidKey(f"{kind.capitalize()} keys can only be set on containers.")
+    _check_sysctls(config)
     CONTAINER_KEYS.validate(config)
     _check_allowance(config.get("limits.cpu.allowance", ""))
     _check_kernel_limits(config)
-    _check_syscalls(config)
+    seccomp.validate(config)
     _check_raw_lxc(config.get("raw.lxc", ""))
     if os.environ.get(UNPRIVILEGED_ONLY) == "true":
         _check_unprivileged(config)
 
 
-def _check_syscalls(config: Mapping[str, str]) -> None:
-    lists = [f"{_SYSCALLS}whitelist", f"{_SYSCALLS}blacklist"]
-    switches = [f"{_SYSCALLS}blacklist_default", f"{_SYSCALLS}blacklist_compat"]
-    if config.get("raw.seccomp") and (
-        any(config.get(name) for name in lists) or any(is_true(config.get(name)) for name in switches)
-    ):
-        raise InvalidKey("raw.seccomp is mutually exclusive with security.syscalls*")
-    if config.get(lists[0]) and (config.get(lists[1]) or any(is_true(config.get(name)) for name in switches)):
-        raise InvalidKey("security.syscalls.whitelist is mutually exclusive with security.syscalls.blacklist*")
+def _check_sysctls(config: Mapping[str, str]) -> None:
+    for key in sorted(key for key in config if key.startswith(SYSCTL)):
+        if not _SYSCTL_NAME.fullmatch(key.removeprefix(SYSCTL)):
+            raise InvalidKey(f'Invalid configuration key "{key}": expected a name such as {SYSCTL}net.ipv4.ip_forward')
+        if CONTAINER_KEYS.find(key) is None:
+            raise InvalidKey(
+                f'Cannot set "{key}": this sysctl is not namespaced, so it would apply to the whole host. '
+                "Set it on the host instead"
+            )
 
 
 def _check_allowance(value: str) -> None:

@@ -7,10 +7,10 @@ import msgspec
 
 from lxdnode.drivers.config import filled
 from lxdnode.drivers.devices.disk import is_root
-from lxdnode.drivers.devices.registry import root_disk, validate_devices
+from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
 from lxdnode.node.containers.records import CONTAINERS, Container, expand
 from lxdnode.node.errors import AlreadyExists, Forbidden, Invalid, NodeError
-from lxdnode.node.profiles.keys import CONTAINER_KEYS, LATER, validate_config
+from lxdnode.node.profiles.keys import CONTAINER_KEYS, validate_config
 from lxdnode.node.profiles.records import DEFAULT, KIND, PROFILES, Profile
 from lxdnode.node.store.documents import Draft, View
 
@@ -27,20 +27,23 @@ def check_name(name: str) -> None:
         raise Invalid(f"Invalid profile name '{name}'")
 
 
-def check_content(config: Mapping[str, str], devices: Devices, kept: Mapping[str, str]) -> None:
-    """ValueError with LXD's words for a wrong key, value or device. `kept`: what may stay of newer servers' keys."""
-    own = CONTAINER_KEYS.known(config)
-    validate_config(own | {key: value for key, value in config.items() if kept.get(key) != value}, profile=True)
-    validate_devices(devices)
+def check_content(profile: Profile, previous: Profile) -> None:
+    """Validate a profile's keys, values and devices. Unsupported keys that `previous` had may stay.
+
+    Raises:
+        ValueError: With LXD's message.
+    """
+    changed = {key: value for key, value in profile.config.items() if previous.config.get(key) != value}
+    validate_config(CONTAINER_KEYS.known(profile.config) | changed, profile=True)
+    validate_devices(without_kept_keys(profile.devices, previous.devices))
 
 
 def create(draft: Draft, profile: Profile) -> str:
     """Makes a profile; returns its id."""
     check_name(profile.name)
     profile = _with(profile, profile.config, profile.devices)
-    later = {key: value for key, value in profile.config.items() if any(one.matches(key) for one in LATER)}
     try:
-        check_content(profile.config, profile.devices, later)
+        check_content(profile, Profile(name=profile.name))
     except ValueError as error:
         raise Invalid(str(error)) from None
     if draft.find(KIND, profile.name) is not None:
@@ -56,7 +59,7 @@ def replace(draft: Draft, name: str, description: str, config: Mapping[str, str]
     id, profile = draft.named(PROFILES, name)
     changed = _with(msgspec.structs.replace(profile, description=description), config, devices)
     try:
-        check_content(changed.config, changed.devices, profile.config)
+        check_content(changed, profile)
     except ValueError as error:
         raise NodeError(str(error)) from None
     if changed != profile:

@@ -26,6 +26,7 @@ pytestmark = pytest.mark.slow
 
 HEADERS = {"Content-Type": "application/octet-stream"}
 URL = "/1.0/containers"
+_NEW_SYSCALL_KEYS = ({"deny_default": "false"}, {"allow": "ioctl\nread"}, {"deny": "close_range errno 0"})
 
 
 @pytest.fixture
@@ -79,7 +80,7 @@ def rights(outside: Outside) -> Iterator[tuple[dict[str, Any], str]]:
     yield {"config": {"limits.processes": "4194304"}}, "limits.processes"
     all_ids = {"security.idmap.isolated": "true", "security.idmap.size": "9000000"}
     yield {"config": all_ids}, "security.idmap.size"  # None would be left for other isolated containers.
-    for policy in ({"blacklist_default": "false"}, {"whitelist": "ioctl\nread"}):  # See test_limits.py.
+    for policy in ({"blacklist_default": "false"}, {"whitelist": "ioctl\nread"}, *_NEW_SYSCALL_KEYS):  # test_limits.py
         [(key, value)] = policy.items()
         yield {"config": {f"security.syscalls.{key}": value}}, f"security.syscalls.{key}"
     yield {"config": {"security.syscalls.blacklist": "close_range errno 0"}}, "security.syscalls.blacklist"

@@ -91,16 +91,16 @@ def test_a_profile_may_get_a_root_disk_that_its_containers_do_not_rely_on(world:
         world.do(lambda draft: profile_rules.replace(draft, "default", "", {}, NIC))
 
 
-def test_keys_of_newer_servers_are_kept_and_never_stand_in_the_way(world: World) -> None:
-    newer = {"snapshots.schedule": "@daily", "limits.memory": "1GB"}
+def test_imported_unsupported_keys_are_kept_and_do_not_block_edits(world: World) -> None:
+    newer = {"cluster.evacuate": "stop", "limits.memory": "1GB"}
     plugged = {"root": ROOT["root"] | {"io.bus": "nvme"}}
-    with pytest.raises(NodeError, match="Unknown configuration key: snapshots.schedule"):
+    with pytest.raises(NodeError, match="Unknown configuration key: cluster.evacuate"):
         world.create("asked", config=newer)
     world.create("c1", config=newer, devices=plugged, was=(newer, plugged))
     world.update("c1", config=newer | {"user.x": "1"})
     assert expand(world.view, "c1").container.devices == plugged
-    with pytest.raises(NodeError, match="Unknown configuration key: snapshots.schedule"):
-        world.update("c1", config={"snapshots.schedule": "@hourly"})
+    with pytest.raises(NodeError, match="Unknown configuration key: cluster.evacuate"):
+        world.update("c1", config={"cluster.evacuate": "migrate"})
     with pytest.raises(NodeError, match="Invalid device configuration key for disk: io.cache"):
         world.update("c1", devices={"root": plugged["root"] | {"io.cache": "none"}})
     world.do(lambda draft: rules.check_with_profiles(draft, "c1", HOST))

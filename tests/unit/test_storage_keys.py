@@ -11,6 +11,7 @@ from lxdnode.drivers.storage import keys
     [
         ("dir", {"sorce": "x"}, "Invalid storage pool configuration key: sorce"),
         ("dir", {"size": "1GB"}, "the key size cannot be used with DIR storage pools"),
+        ("dir", {"btrfs.mount_options": "ro"}, "the key btrfs.mount_options cannot be used with DIR storage pools"),
         ("ceph", {"size": "1GB"}, "the key size cannot be used with CEPH storage pools"),
         ("btrfs", {"lvm.vg_name": "x"}, "the key lvm.vg_name cannot be used with BTRFS storage pools"),
         ("zfs", {"volume.size": "1GB"}, "the key volume.size cannot be used with ZFS storage pools"),

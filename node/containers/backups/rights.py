@@ -20,7 +20,7 @@ from lxdnode.node.store.documents import View
 
 _KEYS = (
     *("linux.kernel_modules", "raw.apparmor", "raw.idmap", "raw.lxc", "raw.seccomp", "security.idmap.base"),
-    *("security.syscalls.blacklist", "security.syscalls.whitelist"),
+    *(f"security.syscalls.{name}" for name in ("allow", "deny", "blacklist", "whitelist")),
 )
 """A list of system calls also holds for our processes on their way into the container, and can have a call that gives
 up something of the host fail, or seem to be done."""
@@ -33,7 +33,7 @@ themselves, whatever `limits.cpu` and the like say."""
 _SWITCHES = ("nvidia.runtime", "security.devlxd.images", "security.privileged")
 """NVIDIA's program runs beside the files of the host, with the container's environment. The images that /dev/lxd gives
 may be private ones of another server."""
-_DENIALS = "security.syscalls.blacklist_default"
+_DENIALS = ("security.syscalls.deny_default", "security.syscalls.blacklist_default")
 """Without it, and with a whitelist, root in a container has subvolumes of btrfs, for which its disk has no limit."""
 _WAITS = ("boot.autostart.delay", "boot.host_shutdown_timeout")
 _LONGEST = 3600
@@ -53,7 +53,7 @@ def granted(config: Mapping[str, str], devices: Devices, bridges: Bridges) -> li
     keys += [key for key in _SWITCHES if is_true(config.get(key))]
     limits = (key for key in config if key.startswith(_KERNEL_LIMITS) and config[key])
     keys += [key for key in limits if key.removeprefix(_KERNEL_LIMITS) not in _HARMLESS_LIMITS]
-    keys += [_DENIALS] if is_false(config.get(_DENIALS)) else []
+    keys += [key for key in _DENIALS if is_false(config.get(key))]
     keys += [key for key in _WAITS if _is_more(config.get(key, ""), _LONGEST)]
     keys += [_PROCESSES] if _is_more(config.get(_PROCESSES, ""), usual_processes()) else []
     keys += [_IDS] if _is_more(config.get(_IDS, ""), SMALLEST_RANGE) else []

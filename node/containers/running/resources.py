@@ -109,6 +109,29 @@ def _disks(devices: Devices) -> dict[str, Mapping[str, str]]:
     return {name: entry for name, entry in devices.items() if entry.get("type") == "disk"}
 
 
+def ignored_limits(config: Mapping[str, str], devices: Devices, layout: Layout) -> dict[str, str]:
+    """Return the `limits.*` keys of a container that this host's cgroups cannot apply, each with the cause."""
+    block = "blkio" if layout.version("blkio") == 1 else "io"
+    controllers = {
+        "limits.cpu": "cpuset",
+        "limits.cpu.allowance": "cpu",
+        "limits.cpu.priority": "cpu",
+        "limits.disk.priority": block,
+        "limits.memory": "memory",
+        "limits.memory.swap": "memory",
+        "limits.network.priority": "net_prio",
+        "limits.processes": "pids",
+    }
+    wanted = {key: controller for key, controller in controllers.items() if config.get(key)}
+    wanted |= {key: block for disk in _disks(devices).values() for key in disk if key.startswith("limits.")}
+    ignored = {key: f"no {name} cgroup controller" for key, name in wanted.items() if layout.version(name) is None}
+    if config.get("limits.disk.priority") and not limits.disk_weight(layout, ""):
+        ignored["limits.disk.priority"] = "the I/O scheduler has no weights"
+    if config.get("limits.memory.swap.priority") and layout.version("memory") != 1:
+        ignored["limits.memory.swap.priority"] = "only cgroup v1 has a swappiness per cgroup"
+    return ignored
+
+
 def settings(config: Mapping[str, str], layout: Layout) -> list[Setting]:
     """All limits that can change while a container runs, unset ones as the kernel's defaults."""
     allowance = config.get("limits.cpu.allowance", "")

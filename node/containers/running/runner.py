@@ -15,6 +15,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.devices import gate
+from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import idmap, modules, parcels
 from lxdnode.drivers.host.cgroup import detect
@@ -24,7 +25,7 @@ from lxdnode.drivers.runtime.reach import reach
 from lxdnode.drivers.runtime.spawning import open_spawner
 from lxdnode.drivers.storage.base import POOLS, STATE
 from lxdnode.drivers.undo import Undo
-from lxdnode.node.containers import rules, volatile
+from lxdnode.node.containers import rules, unsupported, volatile
 from lxdnode.node.containers.maas.registration import Registration
 from lxdnode.node.containers.records import FROZEN, RUNNING, Expanded, expand
 from lxdnode.node.containers.running import starting
@@ -34,7 +35,7 @@ from lxdnode.node.containers.running.owners import RootOwners, VolumeOwners
 from lxdnode.node.containers.running.plugged import Plugged, load_plugged, save_plugged
 from lxdnode.node.containers.running.plugging import Plugging, for_lxc
 from lxdnode.node.containers.running.reports import Reports
-from lxdnode.node.containers.running.resources import Resources
+from lxdnode.node.containers.running.resources import Resources, ignored_limits
 from lxdnode.node.containers.running.takeover import Takeover
 from lxdnode.node.containers.running.updates import Update, Updates
 from lxdnode.node.containers.snapshots.checkpoints import Checkpoints
@@ -167,17 +168,32 @@ class Runner(LiveContainers):
     async def _gather(self, id: str) -> Expanded:
         """Has what a container needs for a start in the documents and on this host. All of it may stay when the start
         fails."""
+        unsupported.check_start(expand(self._node.store.view(), id))
         self.check_addresses(id)
         await self._fill_in(id)
         found = expand(self._node.store.view(), id)
         self.maas.follow(found)  # It does not wait for that: MAAS may be in one of the containers.
         await self._storage.make_ready(found.container.pool, found.name)
+        self._warn_about_host(found)
         await self._storage.shared.fetch(found.devices.values())
         if wanted := found.config.get("linux.kernel_modules"):
             await modules.load(wanted)
         await self._networks.write_static_leases(found)
         await trio.to_thread.run_sync(self.paths(found.name).make)
         return found
+
+    def _warn_about_host(self, found: Expanded) -> None:
+        """Log the supported keys that this host cannot apply. LXD ignores them on such a host too."""
+        ignored = ignored_limits(found.config, found.devices, self.layout)
+        if found.config.get("raw.apparmor") and not self.apparmor.label(found.name):
+            ignored["raw.apparmor"] = "the kernel has no AppArmor"
+        if (
+            root_disk(found.devices)[1].get("size")
+            and not self._storage.driver(found.container.pool).capabilities.quotas
+        ):
+            ignored["size"] = f'storage pool "{found.container.pool}" has no quotas'
+        for key, cause in ignored.items():
+            logger.warning("configuration key has no effect on this host", container=found.name, key=key, cause=cause)
 
     async def _prepare(
         self, found: Expanded, undo: Undo, idmapped: bool, cpus: str

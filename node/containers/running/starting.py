@@ -6,16 +6,18 @@ import resource
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.registry import root_disk
 from lxdnode.drivers.host import idmap, nvidia
 from lxdnode.drivers.host.apparmor import AppArmor, Confinement
 from lxdnode.drivers.host.cgroup import Setting
 from lxdnode.drivers.images import metadata
+from lxdnode.drivers.runtime import seccomp
 from lxdnode.drivers.runtime.configure import Configuration, Part
 from lxdnode.drivers.runtime.files import Root
 from lxdnode.node.containers.records import Expanded
 from lxdnode.node.containers.running.live import Paths
+from lxdnode.node.profiles.keys import CONTAINER_KEYS, SYSCTL
 
 
 def configure(
@@ -43,13 +45,14 @@ def configure(
         readonly=is_true(root_disk(found.devices)[1].get("readonly")),
         nesting=is_true(found.config.get("security.nesting")),
         architecture=found.container.architecture,
-        seccomp=write_seccomp(found.config, paths.devices / "seccomp"),
+        seccomp=write_seccomp(found, paths.devices / "seccomp"),
         apparmor=apparmor.label(found.name),
         own_policy=apparmor.has_stacking,
         raw=found.config.get("raw.lxc", ""),
         mount_hook=nvidia.find_hook() if _wants_nvidia(found.config) else None,
         environment=environment(found.config),
         kernel_limits=keys_below(found.config, "limits.kernel."),
+        sysctls=keys_below(CONTAINER_KEYS.known(found.config), SYSCTL),  # Not those of the host, if any were kept.
         limits=tuple(limits),
         parts=tuple(parts),
     )
@@ -111,39 +114,9 @@ def keys_below(config: Mapping[str, str], prefix: str) -> dict[str, str]:
     return {key.removeprefix(prefix): value for key, value in config.items() if key.startswith(prefix)}
 
 
-_DEFAULT_POLICY = """\
-reject_force_umount
-[all]
-kexec_load errno 38
-open_by_handle_at errno 38
-init_module errno 38
-finit_module errno 38
-delete_module errno 38
-ioctl errno 25 [1,0x50009401,SCMP_CMP_MASKED_EQ,0xffffffff]
-ioctl errno 25 [1,0x5000940e,SCMP_CMP_MASKED_EQ,0xffffffff]
-ioctl errno 25 [1,0x50009417,SCMP_CMP_MASKED_EQ,0xffffffff]
-ioctl errno 25 [1,0x50009418,SCMP_CMP_MASKED_EQ,0xffffffff]
-"""
-"""What LXD denies, and subvolumes of btrfs, in four ways: no limit of the container would count what is in them."""
-_COMPAT = "[%s]\ncompat_sys_rt_sigaction errno 38\nstub_x32_rt_sigreturn errno 38\ncompat_sys_ioctl errno 38\n"
-
-
-def seccomp_policy(config: Mapping[str, str]) -> str:
-    """The policy file of a container, or "" for none (spec/containers.md 16)."""
-    if config.get("raw.seccomp"):
-        return config["raw.seccomp"]
-    prefix = "security.syscalls."
-    if config.get(f"{prefix}whitelist"):
-        return "2\nwhitelist\n[all]\n" + config[f"{prefix}whitelist"]
-    default = _DEFAULT_POLICY if not is_false(config.get(f"{prefix}blacklist_default")) else ""
-    compat = _COMPAT % "x86_64" if is_true(config.get(f"{prefix}blacklist_compat")) else ""
-    own = config.get(f"{prefix}blacklist", "")
-    return f"2\nblacklist\n{default}{compat}{own}" if default or compat or own else ""
-
-
-def write_seccomp(config: Mapping[str, str], file: Path) -> Path | None:
-    """Writes the policy and returns its file; None when there is none."""
-    policy = seccomp_policy(config)
+def write_seccomp(found: Expanded, file: Path) -> Path | None:
+    """Write a container's seccomp policy and return the file, or None if it has no filter."""
+    policy = seccomp.policy(found.config, found.container.architecture)
     if not policy:
         return None
     file.write_text(policy)
