@@ -346,3 +346,12 @@ def test_commands_leave_no_descriptor_behind(server: Daemon, container: str) -> 
 def _daemon_pid(server: Daemon) -> int:
     pid: int = server.get("/1.0")["environment"]["server_pid"]
     return pid
+
+
+@pytest.mark.parametrize("mode", ["-T", "-t"])
+@pytest.mark.parametrize("user", ["0", "1000"])
+def test_command_can_open_its_streams_by_name(server: Daemon, container: str, mode: str, user: str) -> None:
+    script = "read line </dev/stdin && echo out-$line >/dev/stdout && echo err-$line >/dev/stderr"
+    done = server.lxc("exec", mode, "--user", user, container, "--", "sh", "-c", script, stdin=b"text\n")
+    assert b"out-text" in done.stdout
+    assert b"err-text" in (done.stderr if mode == "-T" else done.stdout)

@@ -95,7 +95,7 @@ class Execution:
 
     async def _run_with_pipes(self, sockets: Sockets) -> int:
         connected = await sockets.join("0", "1", "2")
-        inside, ours = _pipes()
+        inside, ours = _pipes(await self._stream_owner())
         stdin, out, err = (End(self._threads, descriptor) for descriptor in ours)
         async with stdin, out, err:
             with await self._attach(inside) as command:
@@ -130,10 +130,16 @@ class Execution:
             await socket.close()
         return status
 
+    async def _stream_owner(self) -> tuple[int, int]:
+        return await reach(self._threads, self._host_ids)
+
+    def _host_ids(self) -> tuple[int, int]:
+        """Return the host UID and GID of the command, which must own its streams to reopen them as /dev/stdout."""
+        return to_host(idmap_of(self._running.init), self._wanted.user, self._wanted.group)
+
     def _open_terminal(self) -> tuple[int, int]:
         """Both ends of one with the size that was asked for."""
-        init = self._running.init
-        master, slave = open_terminal(init, *to_host(idmap_of(init), 0, 0))
+        master, slave = open_terminal(self._running.init, *self._host_ids())
         resize(master, self._wanted.width, self._wanted.height)
         return master, slave
 
@@ -145,7 +151,7 @@ class Execution:
                 return await command.wait(), {}
         logs = self._runner.paths(self._found.name).logs
         names = [f"exec_{operation}.{stream}" for stream in ("stdout", "stderr")]
-        inside, (stdin, *outputs) = _pipes()
+        inside, (stdin, *outputs) = _pipes(await self._stream_owner())
         os.close(stdin)
         out, err = (End(self._threads, descriptor) for descriptor in outputs)
         async with out, err:
@@ -194,11 +200,13 @@ class Execution:
         return os.path.lexists(f"/proc/{self._running.init.pid}/root/snap")
 
 
-def _pipes() -> tuple[tuple[int, int, int], tuple[int, int, int]]:
-    """Three pipes: the ends of a command (standard input, output, error), and ours."""
+def _pipes(owner: tuple[int, int]) -> tuple[tuple[int, int, int], tuple[int, int, int]]:
+    """Create three pipes owned by a host UID and GID. Return the command's ends (stdin, stdout, stderr) and ours."""
     stdin, ours = os.pipe()
     read_out, stdout = os.pipe()
     read_error, stderr = os.pipe()
+    for descriptor in (stdin, stdout, stderr):
+        os.fchown(descriptor, *owner)
     return (stdin, stdout, stderr), (ours, read_out, read_error)
 
 
