@@ -31,6 +31,7 @@ from lxdnode.drivers.runtime.process import start_time
 
 _CLONE_NEWNET = 0x40000000
 _BACKLOG = 128
+_WILDCARDS = ("", "0.0.0.0", "::")
 _PORTS_OF_ROOT = range(1024)
 _CONNECTIONS, _OTHERS = 16384, 64
 """Most connections at a time, and descriptors for all else."""
@@ -140,7 +141,13 @@ def _raise_limit(listening: int) -> int:
 
 
 def _listen(address: Address, forward: Forward, tree: Root, files: list[tuple[int, str]]) -> socket.socket:
+    # As in LXD, each wildcard address covers both IP versions.
+    dual_stack = address.protocol != "unix" and address.host in _WILDCARDS and socket.has_dualstack_ipv6()
+    if dual_stack:
+        address = Address(address.protocol, "::", address.port)
     own = socket.socket(address.family, address.kind)
+    if dual_stack:
+        own.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
     if address.is_file:
         files.append(_bind_file(own, address.host, forward, tree))
     else:

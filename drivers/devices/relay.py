@@ -164,9 +164,11 @@ class Relay:
 def _introduction(client: Any, source: Address) -> bytes:
     if source.protocol != "tcp":
         return b"PROXY UNKNOWN\r\n"
-    version = "TCP6" if source.family == socket.AF_INET6 else "TCP4"
     theirs, ours = client.getpeername(), client.getsockname()
-    return f"PROXY {version} {theirs[0]} {ours[0]} {theirs[1]} {ours[1]}\r\n".encode()
+    # A dual-stack socket reports IPv4 connections with IPv4-mapped addresses.
+    peer, local = (host.removeprefix("::ffff:") if "." in host else host for host in (theirs[0], ours[0]))
+    version = "TCP6" if ":" in peer else "TCP4"
+    return f"PROXY {version} {peer} {local} {theirs[1]} {ours[1]}\r\n".encode()
 
 
 async def _copy(source: Any, target: Any) -> None:

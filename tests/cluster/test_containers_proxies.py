@@ -304,3 +304,22 @@ def test_the_kernel_leads_connections_to_a_static_address(box: Box, cluster: Clu
 
 def tables(box: Box) -> str:
     return subprocess.run([*box.outside, "nft", "list", "tables"], check=True, capture_output=True, text=True).stdout
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "udp"])
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]"])
+def test_wildcard_address_listens_on_ipv4_and_ipv6(box: Box, protocol: str, wildcard: str) -> None:
+    target = f"{protocol}:127.0.0.1:7000"
+    with serve(box.inside, target):
+        box.plug(f"{protocol}:{wildcard}:17007", target)
+        for host in ("127.0.0.1", "[::1]"):
+            assert talk(box.outside, f"{protocol}:{host}:17007", "hello") == f"{target} hello"
+
+
+@pytest.mark.parametrize(("host", "header"), [("127.0.0.1", "TCP4 127.0.0.1 127.0.0.1"), ("[::1]", "TCP6 ::1 ::1")])
+def test_proxy_header_has_the_ip_version_of_the_client(box: Box, host: str, header: str) -> None:
+    target = "tcp:127.0.0.1:7000"
+    device = {"type": "proxy", "listen": "tcp:0.0.0.0:17007", "connect": target, "proxy_protocol": "true"}
+    with serve(box.inside, target):
+        box.api.patch(box.url, {"devices": {"px": device}})
+        assert talk(box.outside, f"tcp:{host}:17007", "hello").startswith(f"{target} PROXY {header} ")
