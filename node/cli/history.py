@@ -23,7 +23,7 @@ def choices(command: F) -> F:
     options = (
         click.option("--since", metavar="INDEX|TIME", help="All behind an index of the log, or from a time on (UTC)."),
         click.option("--until", metavar="INDEX|TIME", help="Up to an index or a time."),
-        click.option("--object", metavar="URL|KEY", help="Of one object: /1.0/profiles/web, or TABLE/GROUP/NAME."),
+        click.option("--object", metavar="URL|KEY", help="Of one object: /1.0/instances/web, or TABLE/GROUP/NAME."),
         click.option("--author", help="By one author: unix:UID, certificate:FINGERPRINT, login:USER or member:NUMBER."),
         click.option(
             "--limit", type=click.IntRange(1), help=f"At most so many; without --since the last {_LAST} by default."

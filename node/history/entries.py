@@ -2,9 +2,10 @@
 
 Owns the rows, which of them a question selects, and what is never shown; refuses to know where the files are."""
 
+import re
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from itertools import chain, pairwise
 from typing import Any
@@ -12,9 +13,11 @@ from typing import Any
 import msgspec
 
 from lxdnode.node.errors import Invalid
+from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.settings.keys import SECRETS
 from lxdnode.node.settings.records import SETTINGS
-from lxdnode.node.store.documents import NAMES, RECEIPTS, View, names_group
+from lxdnode.node.storage.records import Volume, names_of
+from lxdnode.node.store.documents import NAMES, RECEIPTS, Name, View, names_group
 from lxdnode.raft import archive
 from lxdnode.raft.archive import Archived, Chunk
 from lxdnode.raft.disk import Disk
@@ -26,7 +29,16 @@ LARGE = 16 * 1024
 MOST = 1000
 """Rows of one answer."""
 _DIGITS = 18
-_KINDS = {"storage-pools": "pool", "members": "member"}
+_NAME_KINDS = {
+    "containers/([^/]+)": "container",
+    "containers/([^/]+)/snapshots/([^/]+)": "snapshot",
+    "profiles/([^/]+)": "profile",
+    "networks/([^/]+)": "network",
+    "storage-pools/([^/]+)": "pool",
+    "cluster/members/([^/]+)": "member",
+    "images/aliases/(.+)": "image_alias",
+}
+"""The kind of name (see `View.find`) by the pattern of an object's URL below /1.0."""
 
 
 class Alteration(msgspec.Struct, frozen=True):
@@ -75,6 +87,8 @@ class Question:
     limit: int = MOST
     forward: bool = False
     ids: frozenset[str] = frozenset()
+    names: frozenset[tuple[str, str, str]] = frozenset()
+    """The keys (table, group, name) of the records that map the object's name to its ID."""
 
 
 def ask(values: Mapping[str, str], view: View) -> Question:
@@ -82,7 +96,8 @@ def ask(values: Mapping[str, str], view: View) -> Question:
     author, limit. With `since` the first rows behind it are answered, else the last. Invalid with what is wrong."""
     since, since_at = _moment("since", values.get("since", ""))
     until, until_at = _moment("until", values.get("until", ""))
-    object = values.get("object", "").rstrip("/")
+    object = _canonical(values.get("object", "").rstrip("/"))
+    names = _names_of(object, view)
     limit = values.get("limit", "") or str(MOST)
     if not limit.isdecimal() or not 0 < int(limit) <= MOST:
         raise Invalid(f"limit '{limit}' is not a number from 1 to {MOST}")
@@ -95,7 +110,8 @@ def ask(values: Mapping[str, str], view: View) -> Question:
         values.get("author", ""),
         int(limit),
         bool(values.get("since")),
-        frozenset(filter(None, [view.find(_kind(object), object.rpartition("/")[2])])),
+        frozenset(filter(None, (view.find(*name) for name in names))),
+        frozenset((NAMES.name, names_group(kind), name) for kind, name in names),
     )
 
 
@@ -112,9 +128,11 @@ def _moment(name: str, text: str) -> tuple[int | None, float | None]:
     return None, (time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp()
 
 
-def find(disk: Disk, question: Question, more: Iterable[list[Chunk]] = ()) -> Found:
+def find(disk: Disk, question: Question, more: Sequence[list[Chunk]] = ()) -> Found:
     """The rows of the history on a disk, and behind it of `more` chunks, that a question asks for."""
     seen: list[Chunk] = []
+    former = _former_ids(chain(archive.forwards(disk, question.since), more), question.names)
+    question = replace(question, ids=question.ids | former)
 
     def looked_at(segments: Iterable[list[Chunk]]) -> Iterator[list[Chunk]]:
         for chunks in segments:
@@ -175,23 +193,54 @@ def _rows(one: Archived, question: Question) -> list[Entry]:
     ]
 
 
-def _concerns(transaction: Transaction, question: Question) -> bool:
-    object = question.object
-    if any(write.name in question.ids or object in (_key(write), write.name) for write in transaction.writes):
-        return True
-    if not object.startswith("/"):
-        return False
-    paths = [transaction.request.partition(" ")[2], *(event.source for event in transaction.events)]
-    named = names_group(_kind(object)), object.rpartition("/")[2]
-    return any(f"{path}/".startswith(f"{object}/") for path in paths) or any(
-        write.table == NAMES.name and (write.group, write.name) == named for write in transaction.writes
+def _former_ids(segments: Iterable[list[Chunk]], names: frozenset[tuple[str, str, str]]) -> frozenset[str]:
+    """Return the IDs of all objects that had one of these names, including deleted and renamed ones.
+
+    Most transactions refer to an object only by its ID, and the database no longer has the ID of a deleted object.
+    """
+    if not names:
+        return frozenset()
+    encoded = {name.encode() for _table, _group, name in names}
+    return frozenset(
+        msgspec.msgpack.decode(value, type=Name).id
+        for chunk in chain.from_iterable(segments)
+        for entry in chunk.entries
+        if any(name in entry.command for name in encoded)  # Much cheaper than decoding every entry.
+        for transaction, before in entry.transactions()
+        for write, old in zip(transaction.writes, before, strict=True)
+        if (write.table, write.group, write.name) in names
+        for value in (old, write.value if isinstance(write, Put) else None)
+        if value is not None
     )
 
 
-def _kind(url: str) -> str:
-    """The kind of names (`store/documents.py`) to which the last part of a URL belongs."""
-    collection = url.rpartition("/")[0].rpartition("/")[2]
-    return _KINDS.get(collection, collection.removesuffix("s"))
+def _concerns(transaction: Transaction, question: Question) -> bool:
+    object, ids = question.object, question.ids
+    for write in transaction.writes:
+        # Snapshots and backups are grouped by the ID of their container, and volumes by that of their pool.
+        if write.name in ids or write.group in ids or object in (_key(write), write.name):
+            return True
+        if (write.table, write.group, write.name) in question.names:
+            return True
+    paths = [transaction.request.partition(" ")[2], *(event.source for event in transaction.events)]
+    return object.startswith("/") and any(f"{_canonical(path)}/".startswith(f"{object}/") for path in paths)
+
+
+def _canonical(url: str) -> str:
+    """Return a URL under /1.0/instances as the equivalent under /1.0/containers, which the history stores."""
+    return re.sub("^/1.0/instances(?=/|$)", "/1.0/containers", url)
+
+
+def _names_of(url: str, view: View) -> set[tuple[str, str]]:
+    """Return the (kind, name) pairs under which the database knows the object at a URL."""
+    for pattern, kind in _NAME_KINDS.items():
+        if match := re.fullmatch(f"/1.0/{pattern}", url):
+            return {(kind, "/".join(match.groups()))}
+    match = re.fullmatch("/1.0/storage-pools/([^/]+)/volumes/custom/([^/]+)", url)
+    if match and (pool := view.find("pool", match[1])):  # Each member can have a volume of this name.
+        volumes = (Volume(name=match[2], member=member.number, kind="custom") for _, member in view.all(MEMBERS))
+        return {(names_of(pool, volume), volume.name) for volume in volumes}
+    return set()
 
 
 def _key(write: Any) -> str:

@@ -231,3 +231,26 @@ def test_what_is_too_old_is_forgotten(cluster: Cluster) -> None:
 
 def _files(member: Daemon) -> set[Path]:
     return set((member.directory / "raft").glob("history-*"))
+
+
+def test_history_of_deleted_objects_names_who_deleted_them(cluster: Cluster, cluster_fingerprint: str) -> None:
+    member = cluster[2]
+    member.lxc("init", cluster_fingerprint, "gone", "--target", "m1")
+    member.lxc("storage", "volume", "create", "default", "gone", "--target", "m1")
+    created = str(newest(member))
+    member.lxc("snapshot", "gone", "s1")
+    member.lxc("delete", "gone/s1")
+    member.lxc("delete", "gone")
+    member.lxc("storage", "volume", "delete", "default", "gone")
+    member.lxc("init", cluster_fingerprint, "gone", "--target", "m1")  # Another container with the same name.
+    for url, request in (
+        ("/1.0/instances/gone", "delete container gone"),
+        ("/1.0/containers/gone", "delete container gone"),
+        ("/1.0/instances/gone/snapshots/s1", "delete snapshot gone/s1"),
+        ("/1.0/storage-pools/default/volumes/custom/gone", "delete volume gone"),
+    ):
+        for options in ((), ("--since", created)):
+            rows = [(row["author"], row["request"]) for row in history(member, "--object", url, *options)]
+            assert ("unix:0", request) in rows, url
+            assert any("volume" in text for _author, text in rows) == ("volumes" in url)
+    member.lxc("delete", "gone")
