@@ -22,8 +22,12 @@ def check(name: str) -> None:
         raise ValueError(f'Invalid compression algorithm "{name}"')
 
 
-def for_tar(name: str) -> tuple[str, ...]:
-    """The words that have tar compress so. DriverError with LXD's words."""
+def command(name: str) -> tuple[str, ...]:
+    """Return the command that compresses stdin to stdout, or () for `none`.
+
+    Raises:
+        DriverError: The algorithm is unknown or not installed.
+    """
     try:
         check(name)
     except ValueError as error:
@@ -33,4 +37,12 @@ def for_tar(name: str) -> tuple[str, ...]:
         return ()
     if program in ("gzip", "pigz"):
         options.append("-n")  # Else the time is in the head, and equal content has another fingerprint.
-    return ("-I", " ".join([program, "-c", *options]))
+    if program == "lzma":  # On Debian it is a symlink through /etc/alternatives, which the sandbox does not have.
+        program, options = "xz", ["--format=lzma", *options]
+    return (program, "-c", *options)
+
+
+def for_tar(name: str) -> tuple[str, ...]:
+    """Return the options that make tar compress with `command(name)`."""
+    argv = command(name)
+    return ("-I", " ".join(argv)) if argv else ()

@@ -3,11 +3,12 @@
 Owns the tools and their options, and that nothing is unpacked outside its volume; refuses to know what `index.yaml`
 and `backup.yaml` say."""
 
+import hmac
 import os
 import subprocess
 import tempfile
-from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager
 from pathlib import Path
 
 import trio
@@ -27,23 +28,30 @@ _LITERALLY = ("--no-wildcards", "--no-unquote")
 _DECOMPRESSORS = {"--xz": "xz", "--lzma": "xz", "--gzip": "gzip", "--bzip2": "bzip2", "--zstd": "zstd"}
 _TEXT_LIMIT = 4 << 20
 """Bytes of a text in the tarball: it is read into memory, and whoever made the tarball chose its size."""
+_SIGNATURE_PREFIX = b"lxd-node backup hmac-sha256 "
+_SIGNATURE_SIZE = 512
+"""The signature is one tar block after the end-of-archive marker, where tar and LXD ignore it."""
+_READ_SIZE = 1 << 20
 
 
 async def pack(
-    target: Path, container: Path, snapshots: Mapping[str, Path], texts: Mapping[str, bytes], compressor: str
+    target: Path,
+    container: Path,
+    snapshots: Mapping[str, Path],
+    texts: Mapping[str, bytes],
+    compressor: str,
+    key: bytes,
 ) -> None:
     """Writes a tarball of the volume of a container, those of its snapshots by name, and `texts` by their paths in it.
-    `compressor`: see `images/compressors.py`.
+    `compressor`: see `images/compressors.py`. `key` signs the tarball: see `is_signed`.
 
     A `backup.yaml` of a volume is left out: it says what was, and `texts` what is. DriverError; `target` may be there
     in part then."""
     volumes = {"/container": container} | {f"/snapshots/{name}": path for name, path in snapshots.items()}
     with tempfile.TemporaryDirectory(prefix="lxd-node-") as scratch:
         _lay_out(Path(scratch), texts)
-        with writing(target) as descriptor:
-            argv = _packing([name.removeprefix("/") for name in volumes], list(texts), compressor)
-            await jail.run(*argv, reads={"/texts": Path(scratch), **volumes}, stdout=descriptor)
-            await trio.to_thread.run_sync(os.fdatasync, descriptor)
+        argv = _packing([name.removeprefix("/") for name in volumes], list(texts))
+        await _write_signed(target, argv, {"/texts": Path(scratch), **volumes}, compressor, key)
 
 
 def stream_of(snapshot: str, path: str = "/") -> str:
@@ -54,15 +62,52 @@ def stream_of(snapshot: str, path: str = "/") -> str:
 
 
 async def pack_streams(
-    target: Path, stage: Path, streams: Iterable[str], texts: Mapping[str, bytes], compressor: str
+    target: Path, stage: Path, streams: Iterable[str], texts: Mapping[str, bytes], compressor: str, key: bytes
 ) -> None:
     """Writes a tarball of `texts` and of the `streams` that lie in the directory `stage`, by their paths in it. As
     `pack`."""
     _lay_out(stage, texts)
+    argv = ("tar", "--format=posix", *_LITERALLY, "-cf", "-", "-C", "/stage", *texts, *streams)
+    await _write_signed(target, argv, {"/stage": stage}, compressor, key)
+
+
+async def _write_signed(target: Path, argv: Sequence[str], reads: jail.Trees, compressor: str, key: bytes) -> None:
+    """Run the tar command `argv`, and write its output and a signature to `target` through a compressor."""
+    compress = compressors.command(compressor) or ("cat",)
     with writing(target) as descriptor:
-        argv = ("tar", *compressors.for_tar(compressor), "--format=posix", *_LITERALLY, "-cf", "-", "-C", "/stage")
-        await jail.run(*argv, *texts, *streams, reads={"/stage": stage}, stdout=descriptor)
+        async with (
+            jail.running(*argv, name="tar", reads=reads, stdout=subprocess.PIPE) as tar,
+            jail.running(*compress, name=compress[0], stdin=subprocess.PIPE, stdout=descriptor) as writer,
+            aclosing(_signed(stream.blocks(tar), key)) as signed,
+        ):
+            await stream.feed(writer, signed)
         await trio.to_thread.run_sync(os.fdatasync, descriptor)
+
+
+async def _signed(chunks: AsyncIterator[bytes | bytearray], key: bytes) -> AsyncGenerator[bytes, None]:
+    mac = hmac.new(key, digestmod="sha256")
+    async for chunk in chunks:
+        mac.update(chunk)
+        yield bytes(chunk)
+    yield _signature(mac)
+
+
+def _signature(mac: hmac.HMAC) -> bytes:
+    return (_SIGNATURE_PREFIX + mac.hexdigest().encode()).ljust(_SIGNATURE_SIZE, b"\0")
+
+
+def is_signed(plain: Path, key: bytes) -> bool:
+    """Return whether an uncompressed tarball is exactly what `pack` or `pack_streams` wrote with `key`. Blocks."""
+    with open(plain, "rb") as file:
+        remaining = max(os.fstat(file.fileno()).st_size - _SIGNATURE_SIZE, 0)
+        signature = os.pread(file.fileno(), _SIGNATURE_SIZE, remaining)
+        if not signature.startswith(_SIGNATURE_PREFIX):
+            return False
+        mac = hmac.new(key, digestmod="sha256")
+        while chunk := file.read(min(remaining, _READ_SIZE)):
+            mac.update(chunk)
+            remaining -= len(chunk)
+    return hmac.compare_digest(signature, _signature(mac))
 
 
 def _lay_out(scratch: Path, texts: Mapping[str, bytes]) -> None:
@@ -82,10 +127,10 @@ def writing(path: Path) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _packing(volumes: list[str], texts: list[str], compressor: str) -> list[str]:
+def _packing(volumes: list[str], texts: list[str]) -> list[str]:
     """tar's words; volumes are named as they lie in the jail, texts as they lie in the tarball."""
     return [
-        *("tar", *compressors.for_tar(compressor), "--format=posix", "--sort=name", "--sparse", *_ATTRIBUTES),
+        *("tar", "--format=posix", "--sort=name", "--sparse", *_ATTRIBUTES),
         *("--transform=s,^\\(container\\|snapshots\\)\\(/\\|$\\),backup/\\1\\2,S", "--anchored", *_LITERALLY),
         *(f"--exclude={volume}/backup.yaml" for volume in volumes),
         *("-cf", "-", "-C", "/texts", *texts),

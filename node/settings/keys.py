@@ -210,7 +210,9 @@ ADDRESS_KEYS = frozenset({"cluster.https_address", "core.debug_address", "core.h
 PASSWORD = "core.trust_password"
 LOGIN_SECRET = "candid.secret"
 """What signs the logins of clients: a document beside the settings, which no client sees."""
-SECRETS = frozenset({PASSWORD, LOGIN_SECRET, "maas.api.key"})
+BACKUP_SIGNING_KEY = "backups.signing_key"
+"""The key that signs exported backups. It is stored like `LOGIN_SECRET`."""
+SECRETS = frozenset({PASSWORD, LOGIN_SECRET, BACKUP_SIGNING_KEY, "maas.api.key"})
 """What the history never shows, not even as a hash."""
 ADDRESS = "core.https_address"
 DEBUG_ADDRESS = "core.debug_address"

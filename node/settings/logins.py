@@ -8,11 +8,10 @@ from urllib.parse import urlsplit
 
 from lxdnode.node.errors import Invalid
 from lxdnode.node.settings.keys import LOGIN_SECRET
-from lxdnode.node.settings.records import SETTINGS, Setting
+from lxdnode.node.settings.records import SECRET_GROUP, SETTINGS, Setting
 from lxdnode.node.store.documents import Draft, View
 
 KEYS = frozenset("candid.api.url candid.api.key candid.domains candid.expiry core.macaroon.endpoint".split())
-_GROUP = "secrets"
 _NEAR = ("localhost", "127.0.0.1", "::1")
 
 
@@ -23,8 +22,8 @@ def identity_server(setting: Callable[[str], str | None]) -> str:
 
 def secret(view: View) -> tuple[str, int]:
     """(what signs logins, its revision); ("", 0) when nobody has asked for one yet."""
-    found = view.get(SETTINGS, LOGIN_SECRET, _GROUP)
-    return (found.value if found else "", view.revision(SETTINGS, LOGIN_SECRET, _GROUP))
+    found = view.get(SETTINGS, LOGIN_SECRET, SECRET_GROUP)
+    return (found.value if found else "", view.revision(SETTINGS, LOGIN_SECRET, SECRET_GROUP))
 
 
 def make_secret(draft: Draft) -> str:
@@ -32,7 +31,7 @@ def make_secret(draft: Draft) -> str:
     value, _revision = secret(draft)
     if not value:
         value = secrets.token_hex(32)
-        draft.put(SETTINGS, LOGIN_SECRET, Setting(value=value), _GROUP)
+        draft.put(SETTINGS, LOGIN_SECRET, Setting(value=value), SECRET_GROUP)
     return value
 
 
@@ -52,4 +51,4 @@ def end_if_changed(draft: Draft, changed: Collection[str], config: Mapping[str, 
 def end_all(draft: Draft) -> None:
     """Ends all logins: who knows the secret can make some, under any name."""
     if secret(draft)[0]:
-        draft.delete(SETTINGS, LOGIN_SECRET, _GROUP)
+        draft.delete(SETTINGS, LOGIN_SECRET, SECRET_GROUP)

@@ -11,6 +11,8 @@ class Setting(Record, frozen=True):
 
 SETTINGS = Table("settings", Setting)
 CLUSTER = "cluster"
+SECRET_GROUP = "secrets"
+"""The group of generated secrets, which clients can neither read nor set."""
 
 
 def member_group(member: int) -> str:

@@ -57,7 +57,7 @@ async def sent(volume: Path, target: Path) -> None:
 
 async def exported(volume: Path, target: Path) -> None:
     tarball = target.with_name("tarball")
-    await archive.pack(tarball, volume, {}, {}, "xz")
+    await archive.pack(tarball, volume, {}, {}, "xz", b"key")
     await archive.unpack(await archive.inflate(tarball, target.with_name("plain")), archive.CONTAINER, target)
 
 

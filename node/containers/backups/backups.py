@@ -15,6 +15,7 @@ from lxdnode.drivers.storage import archive, tree
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers.backups import format as backup_format
 from lxdnode.node.containers.backups import rules as backup_rules
+from lxdnode.node.containers.backups import signing
 from lxdnode.node.containers.backups.files import path_of
 from lxdnode.node.containers.intents import check_owners
 from lxdnode.node.containers.records import Backup, Expanded, Snapshot, expand
@@ -94,7 +95,7 @@ class Backups:
         texts = {archive.INDEX: index, archive.DESCRIPTION: description}
         names = [one.name for one in snapshots]
         async with self._storage.snapshots.mounted(found.container.pool, found.name, names) as paths:
-            await archive.pack(self.path(id), volume, paths, texts, compressor)
+            await archive.pack(self.path(id), volume, paths, texts, compressor, await self._signing_key())
 
     async def _pack_streams(self, container: str, id: str, stage: Path, container_only: bool, compressor: str) -> None:
         async with AsyncExitStack() as stack:
@@ -112,7 +113,13 @@ class Backups:
         if self._storage.driver(pool).capabilities.subvolumes:
             texts[archive.HEADER] = backup_format.write_header(saved)
         targets = [archive.stream_of(one.snapshot, one.path) for one in saved]
-        await archive.pack_streams(self.path(id), stage, targets, texts, compressor)
+        await archive.pack_streams(self.path(id), stage, targets, texts, compressor, await self._signing_key())
+
+    async def _signing_key(self) -> bytes:
+        store, member = self._node.store, f"member:{self._node.member}"
+        if key := signing.get_key(store.view()):
+            return key
+        return await store.transact(signing.ensure_key, author=member, request="create backup signing key")
 
     def _snapshots(self, found: Expanded, container_only: bool) -> list[Snapshot]:
         view = self._node.store.view()

@@ -115,9 +115,9 @@ def check_backup(view: View, index: Index, saved: Iterable[Saved]) -> None:
         found[_STREAMS] = None
     if found:
         raise NodeError(
-            f"The backup of {index.name} brings what gives it rights on this host: {', '.join(found)}. If you trust "
-            'whoever made it, import it again after "lxc config set backups.trusted true", or with ?trusted=true in '
-            "the request"
+            f"The backup of {index.name} brings what gives it rights on this host: {', '.join(found)}. It is not an "
+            "unmodified export of this cluster. If you trust its author, import it again after "
+            '"lxc config set backups.trusted true", or with ?trusted=true in the request'
         )
 
 

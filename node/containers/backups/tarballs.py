@@ -18,7 +18,7 @@ from lxdnode.drivers.storage import archive
 from lxdnode.drivers.storage.zfs.driver import Zfs
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.backups import format as backup_format
-from lxdnode.node.containers.backups import rights
+from lxdnode.node.containers.backups import rights, signing
 from lxdnode.node.containers.backups.format import Description, Index, Saved
 from lxdnode.node.containers.configuration import find_requested
 from lxdnode.node.containers.lifecycle import Lifecycle
@@ -104,20 +104,30 @@ async def restore(node: Node, containers: Lifecycle, tarball: Tarball, operation
         view, index = node.store.view(), tarball.index
         inner = await _read_streams(tarball) if index.optimized else ()
         saved, snapshots = await _read(tarball)
+        plain = await archive.inflate(tarball.path, tarball.plain)
         if not wish.trusted:
-            rights.check_backup(view, index, [saved, *snapshots])
+            await _check_privileges(view, index, [saved, *snapshots], plain)
         pool = _pool(view, index.pool)
         container = wanted(index.name, saved, pool if pool != index.pool else "")
         if wish.name and wish.name != index.name:
             container = _as_another(container, wish.name)
         if wish.pool:
             container = replace(container, devices=_moved(view, container, view.named(POOLS, wish.pool)[1].name))
-        plain = await archive.inflate(tarball.path, tarball.plain)
         records = tuple(snapshot(view, one) for one in snapshots)
         origin = Archive(path=plain, snapshots=records, backend=index.backend if index.optimized else "", inner=inner)
         await containers.create(str(uuid.uuid4()), container, origin, operation, author)
     finally:
         tarball.discard()
+
+
+async def _check_privileges(view: View, index: Index, saved: list[Saved], plain: Path) -> None:
+    """Refuse a backup that grants privileges on the host, unless it is an unmodified export of this cluster."""
+    try:
+        rights.check_backup(view, index, saved)
+    except NodeError:  # Only now is it worth reading the whole file to verify the signature.
+        key = signing.get_key(view)
+        if key is None or not await trio.to_thread.run_sync(archive.is_signed, plain, key):
+            raise
 
 
 async def _read_streams(tarball: Tarball) -> tuple[Subvolume, ...]:
