@@ -55,6 +55,7 @@ async def send(volume: Path, connection: Duplex, *, features: Collection[str] = 
         "rsync",
         *_SENDER,
         *_options(features),
+        "--blocking-io",  # Otherwise the remote shell gets a non-blocking stdout, and cat fails when that is full.
         "--bwlimit",
         limit or "0",
         "/volume/",

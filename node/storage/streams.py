@@ -6,7 +6,7 @@ sharing what they have in common, and else in a file system that is made for it.
 what the streams of other drivers are, which members send each other as well: they need no such place."""
 
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -122,7 +122,7 @@ class Streams:
             async with self.sealed(pool, name, snapshots, _can_be_files, still, description) as found:
                 yield partial(_save, found)
 
-    async def send(self, cargo: Cargo) -> AsyncIterator[bytes]:
+    async def send(self, cargo: Cargo) -> AsyncGenerator[bytes, None]:
         """The volumes of a container and of its snapshots."""
         volumes = volumes_of(cargo.name, cargo.snapshots)
         async with self._end(cargo) as end:

@@ -67,11 +67,19 @@ def test_an_export_under_load_is_imported_whole(cluster: Cluster, bank: Bank, tm
 
 
 @can
-def test_a_guest_that_criu_cannot_take_along_runs_on(cluster: Cluster, bank: Bank) -> None:
-    """Services of systemd have host names of their own, which CRIU does not know."""
+@pytest.mark.parametrize("driver", ["dir", "btrfs"])
+def test_guest_that_criu_cannot_checkpoint_keeps_running(cluster: Cluster, bank: Bank, driver: str) -> None:
+    """CRIU does not support the nested UTS namespaces of systemd services. The files are transferred before that."""
+    if driver == "btrfs":
+        for member in cluster.members:
+            cluster[1].lxc("storage", "create", "cow", "btrfs", "size=2GiB", "--target", member.name)
+        cluster[1].lxc("storage", "create", "cow", "btrfs")
+        cluster[1].lxc("stop", "bank")
+        cluster[1].lxc("move", "bank", "--storage", "cow", timeout=300)
+        bank.boot()
     with bank.busy():
         moved = bank.moved()
-    with pytest.raises(AssertionError, match="cannot take the processes of the container along, which runs on"):
+    with pytest.raises(AssertionError, match="CRIU cannot checkpoint it.*lxc stop bank"):
         cluster[2].lxc("move", "bank", "--target", "m2", timeout=300)
     assert cluster[2].get("/1.0/containers/bank")["location"] == "m1"
     bank.check(moved)

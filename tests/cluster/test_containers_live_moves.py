@@ -23,31 +23,6 @@ BRIDGED = {"type": "nic", "nictype": "bridged", "parent": "br9", "name": "eth0"}
 """In a bridge that the first member has alone."""
 
 
-_APART = """
-set -e
-mounts=$(awk '$3 ~ /^cgroup/ { print $2 }' /proc/mounts | sort -u)
-for at in $mounts; do
-    mkdir -p $at/$0
-    for file in cpuset.cpus cpuset.mems; do
-        [ ! -e $at/release_agent ] || [ ! -e $at/$file ] || cat $at/$file > $at/$0/$file
-    done
-    echo $$ > $at/$0/cgroup.procs
-done
-exec unshare --cgroup --pid --fork --kill-child --mount-proc sh -ec '
-    mount -o remount,suid,dev,exec /proc  # As the other member has it: CRIU cannot change it for the container.
-    for at in $0; do
-        mount --bind $at/'$0' $at
-        mkdir -p $at/init.scope
-        for file in cpuset.cpus cpuset.mems; do
-            [ ! -e $at/cgroup.clone_children ] || [ ! -e $at/$file ] || cat $at/$file > $at/init.scope/$file
-        done
-        echo $$ > $at/init.scope/cgroup.procs
-    done
-    exec "$@"' "$mounts" "$@"
-"""
-"""Gives a daemon control groups of its own, as on another machine: a container has the same names on both members."""
-
-
 FAST = {"name": "fast", "driver": "btrfs", "config": {"size": "1GiB"}}
 ON_BTRFS = {"devices": {"root": {"type": "disk", "path": "/", "pool": "fast"}}}
 
@@ -56,20 +31,12 @@ ON_BTRFS = {"devices": {"root": {"type": "disk", "path": "/", "pool": "fast"}}}
 def cluster(directory: Path) -> Iterator[Cluster]:
     """Two members: a third one takes the emulated processors of the lab too much time."""
     made = Cluster(directory / "c", 2, PREFIX + "c")
-    made[2].program = ["sh", "-c", _APART, PREFIX, *made[2].program]
     try:
         made.start().form(storage_pools=[POOL, FAST], networks=[BRIDGE], profiles=[PROFILE])
         run(*host_of(made[1]).enter, "ip", "link", "add", "br9", "type", "bridge")
         yield made
     finally:
         made.stop()
-        groups = Path("/sys/fs/cgroup")
-        for state in groups.glob(f"freezer/{PREFIX}/*/freezer.state"):
-            state.write_text("THAWED")  # What stands still as the tests are broken off could not end.
-        words = ("find", str(groups), "-depth", "-type", "d", "-path", f"*/{PREFIX}*", "-delete")
-        within(
-            10, "the control groups are gone", lambda: run(*words, check=False) or not list(groups.glob(f"*/{PREFIX}"))
-        )
 
 
 @pytest.fixture
@@ -209,7 +176,7 @@ def test_a_container_that_holds_criu_up_can_be_stopped(cluster: Cluster, counter
     finally:
         criu.resume()
     assert counter.api.get(f"{stop['location']}/wait")["err"] == ""
-    assert "CRIU cannot take the processes" in cluster[1].get(f"{move['location']}/wait")["err"]
+    assert "CRIU cannot checkpoint" in cluster[1].get(f"{move['location']}/wait")["err"]
     assert where(counter) == ("m1", "Stopped")
 
 
@@ -231,7 +198,7 @@ def test_files_that_came_before_a_crash_are_not_built_upon(cluster: Cluster, cou
     move = counter.api.request("POST", f"{counter.url}?target=m1", {"name": "c", "migration": True})[1]
     dumped = cluster[2].directory / "storage-pools/default/containers/c/state/dump.log"
     within(60, "its files are there, and its processes stand still", dumped.exists)
-    daemon = inner(cluster[2])
+    daemon = process_of(cluster[2])
     daemon.suspend()
     try:
         cluster[1].kill()
@@ -247,14 +214,21 @@ def test_files_that_came_before_a_crash_are_not_built_upon(cluster: Cluster, cou
     within(10, "nothing is left of it there", lambda: not left.exists())
 
 
-def inner(member: Daemon) -> psutil.Process:
-    """The daemon of a member that has control groups of its own."""
+def process_of(member: Daemon) -> psutil.Process:
     assert member.process
-    for process in psutil.Process(member.process.pid).children(recursive=True):
-        with suppress(psutil.Error):
-            if "daemon" in process.cmdline():
-                return process
-    raise AssertionError(f"{member.name} has no daemon")
+    return psutil.Process(member.process.pid)
+
+
+@pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
+def test_client_sees_why_the_source_could_not_send_files(cluster: Cluster, counter: Counter) -> None:
+    """rsync cannot send a path that is longer than PATH_MAX."""
+    nest = f"for level in $(seq 25); do mkdir up && mv deep up/{'x' * 200} && mv up deep; done"
+    assert counter.run(f"cd /root && mkdir deep && {nest}") == 0
+    with pytest.raises(ApiError, match=r"(?s)On the source member: sending .*rsync.*On the target member: "):
+        counter.api.ask("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True}, timeout=400)
+    assert where(counter) == ("m1", "Running")
+    left = cluster[2].directory / "storage-pools/default/containers/c"
+    within(30, "the target has deleted its partial copy", lambda: not left.exists())
 
 
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
@@ -262,7 +236,7 @@ def test_processes_go_on_when_the_other_member_falls_silent(cluster: Cluster, co
     move = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})[1]
     there, here = (cluster[number].directory / "storage-pools/default/containers/c" for number in (2, 1))
     within(60, "they are restored there", (there / "state/restore.log").exists)
-    daemon, count = inner(cluster[2]), here / "rootfs/root/count"
+    daemon, count = process_of(cluster[2]), here / "rootfs/root/count"
     daemon.suspend()
     try:
         reached = count.read_text()

@@ -96,3 +96,14 @@ async def test_rsync_ends_with_its_transfer_and_leaves_no_file_open(tmp_path: Pa
         await work(tmp_path, one)  # Nobody takes what it says.
     assert not [child for child in own.children() if child.name() == "rsync"]
     assert own.num_fds() == before
+
+
+async def test_block_checksums_larger_than_a_socket_buffer_are_transferred(tmp_path: Path) -> None:
+    """In a second pass, the receiver sends the checksums of changed files faster than the sender reads them."""
+    source, target = tmp_path / "source", tmp_path / "target"
+    for directory in (source, target):
+        directory.mkdir()
+        for number in range(200):
+            (directory / str(number)).write_bytes(os.urandom(400_000))
+    await transfer(source, target, *sides())
+    assert all((target / file.name).read_bytes() == file.read_bytes() for file in source.iterdir())

@@ -17,7 +17,14 @@ from lxdnode.node.containers.running.live import Live
 from lxdnode.node.errors import NodeError
 
 logger = structlog.get_logger(__name__)
-_STAYS = "CRIU cannot take the processes of the container along, which runs on. Stop it first"
+
+
+def checkpoint_failure(name: str, cause: DriverError) -> DriverError:
+    """Return the error for a container that CRIU could not checkpoint, with the alternative to a live migration."""
+    return DriverError(
+        f'Cannot live-migrate container "{name}": CRIU cannot checkpoint it. It is still running. Stop it first '
+        f'("lxc stop {name}"), or copy it without its processes ("lxc copy --stateless"). CRIU reported:\n{cause}'
+    )
 
 
 def check_running(live: Live) -> None:
@@ -47,7 +54,7 @@ async def departing(
                 has_left = True
     except DriverError as error:
         if not is_written:
-            raise DriverError(f"{error}\n{_STAYS}") from None
+            raise checkpoint_failure(found.name, error) from None
         if not has_left:
             raise
         logger.warning("processes that have moved are ended by force", container=found.name, error=str(error))

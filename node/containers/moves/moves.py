@@ -3,7 +3,7 @@
 Owns the order of data and document at the old member. The processes of a container that runs stand still until the
 document says whose they are."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from functools import partial
 
@@ -15,7 +15,7 @@ from lxdnode.drivers.storage import stream
 from lxdnode.node.containers.intents import MOVES, Move, check_owners
 from lxdnode.node.containers.moves import passes
 from lxdnode.node.containers.moves import rules as move_rules
-from lxdnode.node.containers.moves.departures import check_running, departing
+from lxdnode.node.containers.moves.departures import check_running, checkpoint_failure, departing
 from lxdnode.node.containers.moves.receiving import Handover, Receiving
 from lxdnode.node.containers.records import BACKUPS, Container, expand
 from lxdnode.node.containers.running.live import Live
@@ -74,11 +74,20 @@ class Moves(Receiving):
     async def _ask(self, id: str, target: int, asked: Handover) -> None:
         """NodeError, also when the other member falls silent: the container may stand still for it."""
         peers, path = self._node.peers, f"/internal/containers/{id}/receive"
-        answer = await unless(partial(peers.request, target, "POST", path, asked), partial(peers.wait_away, target))
-        if answer is None:
-            name = name_of(self._node.store.view(), target)
-            raise Unavailable(f"Member {name} is not heard any more: start it, or mend its network, and move it again")
-        answer.metadata()
+        request = partial(peers.request, target, "POST", path, asked)
+        with self._containers.transfers.sender(id) as sender:
+            answer = await unless(request, partial(peers.wait_away, target))
+            if answer is None:
+                name = name_of(self._node.store.view(), target)
+                raise Unavailable(
+                    f"Member {name} is not heard any more: start it, or mend its network, and move it again"
+                )
+            try:
+                answer.metadata()
+            except NodeError as error:
+                if cause := await sender.failure():
+                    raise NodeError(f"On the source member: {cause}\nOn the target member: {error}") from None
+                raise
 
     async def _send_running(self, id: str, live: Live, target: int, asked: Handover, author: str) -> None:
         """Most of its data go while it runs. For the rest its processes stand still here, until it is known where they
@@ -90,8 +99,11 @@ class Moves(Receiving):
             await self._begin(id, asked, author)
             await self._send_ahead(id, target, ahead)
             if rounds := await checkpoints.rounds(found.config):
-                with self._containers.transfers.writing(id):
-                    before = await runner.checkpoints.write_memory(runner.runtime, id, live, rounds)
+                try:
+                    with self._containers.transfers.writing(id):
+                        before = await runner.checkpoints.write_memory(runner.runtime, id, live, rounds)
+                except DriverError as error:
+                    raise checkpoint_failure(found.name, error) from None
                 await self._send_ahead(id, target, ahead)
             async with departing(self._containers, found, live, before=before):
                 try:
@@ -116,20 +128,28 @@ class Moves(Receiving):
 
     def volume(self, id: str, snapshot: str) -> AsyncIterator[bytes]:
         """The stream of the volume of a container that moves away, or of a snapshot of it ("" for the first)."""
-        return self._stream(self._leaving(id), snapshot)
+        return self._reported(id, self._stream(self._leaving(id), snapshot))
 
     async def send_files(self, id: str, socket: Socket, is_last: bool) -> None:
         """Sends the volume of a container that runs while it moves away (passes.py)."""
         container = self._leaving(id)
-        async with self._storage.mounted(container.pool, container.name) as volume:
-            await passes.send(volume, socket, is_last=is_last)
+        with self._containers.transfers.sending(id):
+            async with self._storage.mounted(container.pool, container.name) as volume:
+                await passes.send(volume, socket, is_last=is_last)
 
     def volumes(self, id: str, move: str, last: str, nested: bool) -> AsyncIterator[bytes]:
         """The volumes of a container that moves away, and of its snapshots, as btrfs and ZFS have them at once.
         `move`, `last`, `nested`: see `Cargo`."""
         container = self._leaving(id)
         cargo = Cargo(id, container.pool, container.name, self._data.snapshots(id), move, last, nested)
-        return self._storage.streams.send(cargo)
+        return self._reported(id, self._storage.streams.send(cargo))
+
+    async def _reported(self, id: str, source: AsyncGenerator[bytes, None]) -> AsyncIterator[bytes]:
+        """Yield the blocks of a stream, and report its failure to the move that it belongs to."""
+        with self._containers.transfers.sending(id):
+            async with aclosing(source):
+                async for block in source:
+                    yield block
 
     def _leaving(self, id: str) -> Container:
         container = self._get(id)
@@ -137,7 +157,7 @@ class Moves(Receiving):
             raise NodeError(f"Container '{container.name}' does not move away from this member")
         return container
 
-    async def _stream(self, container: Container, snapshot: str) -> AsyncIterator[bytes]:
+    async def _stream(self, container: Container, snapshot: str) -> AsyncGenerator[bytes, None]:
         name = f"{container.name}/{snapshot}" if snapshot else container.name
         async with self._storage.mounted(container.pool, name) as volume, aclosing(stream.send(volume)) as blocks:
             async for block in blocks:

@@ -2,11 +2,42 @@
 them."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 import trio
 
+from lxdnode.drivers.errors import DriverError
 from lxdnode.node.errors import NodeError
+
+_SENDER_EXIT_TIMEOUT = 10.0
+"""Seconds to wait for the sending process to exit after the receiver has failed."""
+
+
+class Sender:
+    """The source side of a move. When it fails, the target member sees only a truncated stream, not the cause."""
+
+    def __init__(self) -> None:
+        self._error = ""
+        self._idle = trio.Event()
+        self._idle.set()
+
+    @contextmanager
+    def sending(self) -> Iterator[None]:
+        """Record the error of a block that sends data."""
+        self._idle = idle = trio.Event()
+        try:
+            yield
+        except DriverError as error:
+            self._error = str(error)
+            raise
+        finally:
+            idle.set()
+
+    async def failure(self) -> str:
+        """Wait until sending has stopped, and return its error message, or "" if there is none."""
+        with trio.move_on_after(_SENDER_EXIT_TIMEOUT):
+            await self._idle.wait()
+        return self._error
 
 
 class Transfers:
@@ -16,6 +47,7 @@ class Transfers:
         self._coming: dict[str, trio.CancelScope] = {}
         self._leaving: dict[str, trio.CancelScope] = {}
         self._written: set[str] = set()
+        self._senders: dict[str, Sender] = {}
 
     @contextmanager
     def coming(self, id: str) -> Iterator[None]:
@@ -39,6 +71,19 @@ class Transfers:
             yield
         finally:
             self._written.discard(id)
+
+    @contextmanager
+    def sender(self, id: str) -> Iterator[Sender]:
+        """Collect the errors of `sending` while the target member of a move fetches a container."""
+        self._senders[id] = sender = Sender()
+        try:
+            yield sender
+        finally:
+            del self._senders[id]
+
+    def sending(self, id: str) -> AbstractContextManager[None]:
+        """Report the error of a block that sends a container's data to the move that waits for them, if any."""
+        return self._senders.get(id, Sender()).sending()
 
     def refuse(self, id: str) -> bool:
         """Ends the coming of a container, which takes it back, unless it has just come; False when none comes."""

@@ -208,6 +208,7 @@ class Runner(LiveContainers):
             found,
             paths,
             rootfs,
+            member=self._node.member,
             idmapped=idmapped,
             limits=await reach(found.id, self._resources.of_start, found.config, found.devices, rootfs, cpus),
             parts=for_lxc(plugged),

@@ -25,17 +25,18 @@ def configure(
     paths: Paths,
     rootfs: Path,
     *,
+    member: int,
     idmapped: bool,
     limits: Iterable[Setting],
     parts: Iterable[Part],
     apparmor: AppArmor,
 ) -> Configuration:
     """The configuration of a start; writes the seccomp policy that it names. `idmapped`: the kernel maps the root file
-    system's owners. `parts`: what its devices are. DriverError."""
+    system's owners. `parts`: what its devices are. `member`: the number of this cluster member. DriverError."""
     return Configuration(
         name=found.name,
         rootfs=rootfs,
-        group=group(found.name, found.id),
+        group=group(found.name, found.id, member),
         lxc_log=paths.lxc_log,
         console=paths.console,
         stopped=paths.stopped,
@@ -104,9 +105,12 @@ def confinement(name: str, config: Mapping[str, str]) -> Confinement:
     )
 
 
-def group(name: str, id: str) -> str:
-    """The name of a container's control groups, unique on a host that runs several daemons."""
-    return f"{name}.{id[:8]}"
+def group(name: str, id: str, member: int) -> str:
+    """Return the name of a container's cgroups.
+
+    The name is unique on a host that runs several daemons, even during a live migration between two of them.
+    """
+    return f"{name}.{id[:8]}.{member}"
 
 
 def keys_below(config: Mapping[str, str], prefix: str) -> dict[str, str]:

@@ -102,8 +102,9 @@ class Takeover:
 
     async def _clear(self, id: str, name: str) -> None:
         """Removes what the kernel still has of a container that stopped while no daemon looked."""
+        cgroups = group_names(starting.group(name, id, self._node.member))
         try:
-            await trio.to_thread.run_sync(remove, self._layout, group_names(starting.group(name, id)))
+            await trio.to_thread.run_sync(remove, self._layout, cgroups)
         except DriverError as error:
             logger.error("control groups not removed", container=name, error=str(error))
         await self._containers.unconfine(name)
