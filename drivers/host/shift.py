@@ -10,6 +10,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from lxdnode.drivers.host import inode_flags
 from lxdnode.drivers.host.idmap import IdMap, Translate, holds, translator
 from lxdnode.drivers.host.walk import upwards
 
@@ -37,7 +38,8 @@ def shift(root: Path, old: IdMap, new: IdMap, *, resumed: bool = False) -> None:
                 continue
             linked.add((found.st_dev, found.st_ino))
         if not resumed or not _is_done(found.st_uid, old, new):
-            _move(name, directory, found, translate)
+            with inode_flags.suspended(name, directory):
+                _move(name, directory, found, translate)
 
 
 def _below(root: Path) -> Iterator[tuple[str, int]]:

@@ -8,23 +8,26 @@ image may have put one there, and to leave the container's root."""
 import os
 import time
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 import msgspec
+import structlog
 import trio
 import yaml
 
 from lxdnode.drivers import jail
 from lxdnode.drivers.errors import DriverError, explain
+from lxdnode.drivers.host import inode_flags
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.images.templating.tags import render
 from lxdnode.drivers.images.templating.values import TemplateError, check_time
 from lxdnode.drivers.images.unpack import detect
 from lxdnode.drivers.runtime.files import NEW, Attributes, Root
 
+logger = structlog.get_logger(__name__)
 NAME, TEMPLATES = "metadata.yaml", "templates"
 LIMIT = 1 << 20
 """Bytes of one file: it is read into memory, and whoever made an image chose its size."""
@@ -250,6 +253,9 @@ def _render(
         exists = _exists(root, path)
         if exists and template.create_only:
             return
+        if exists and _is_protected(root, path):  # The owner has locked the file so that nothing rewrites it.
+            logger.warning("template skipped: the file is immutable or append-only", volume=str(volume), path=path)
+            return
         text = render(_source(volume, template.template), _variables(path, template, trigger, context), end)
         _write(root, path, text, exists, end)
     except (DriverError, TemplateError, OSError, ValueError, RecursionError, OverflowError) as error:
@@ -277,6 +283,12 @@ def _variables(path: str, template: Template, trigger: str, context: Context) ->
         "properties": dict(template.properties),
         "config_get": config_get,
     }
+
+
+def _is_protected(root: Root, path: str) -> bool:
+    with suppress(FileNotFoundError), root.at(path) as descriptor:
+        return inode_flags.is_protected("", descriptor)
+    return False  # A dangling symlink.
 
 
 def _exists(root: Root, path: str) -> bool:

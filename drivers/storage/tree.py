@@ -14,7 +14,7 @@ import trio
 
 from lxdnode.drivers import jail
 from lxdnode.drivers.errors import DriverError
-from lxdnode.drivers.host import mountinfo, syncing
+from lxdnode.drivers.host import inode_flags, mountinfo, syncing
 from lxdnode.drivers.storage.base import Still, is_directory
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.rsync import VANISHED
@@ -108,9 +108,11 @@ async def prepare_refill(path: Path) -> None:
     """Removes from a tree what rsync, which is to fill it again, cannot put right.
 
     All but one name of each file: rsync makes hard links, but never parts them. What lies too deep for it to delete.
-    Subvolumes: no tool for files changes read-only ones. DriverError when something is mounted in it."""
+    Subvolumes: no tool for files changes read-only ones. Immutable and append-only flags. DriverError when something is
+    mounted in it."""
     await trio.to_thread.run_sync(refuse_mounts, path)
     await trio.to_thread.run_sync(subvolumes.delete_below, path)
+    await trio.to_thread.run_sync(_clear_flags, path)
     unfit = ("(", "!", "-type", "d", "-links", "+1", "-o", "-path", _LONG, ")")
     await jail.run("find", "/tree", "-xdev", *unfit, "-delete", writes={"/tree": path})
 
@@ -165,8 +167,19 @@ async def remove_in_threads(path: Path) -> None:
     is_tree = await trio.to_thread.run_sync(_prepare_removal, path)
     if is_tree and not await trio.to_thread.run_sync(_empty_if_small, path, abandon_on_cancel=True):
         words = ("find", "/tree", "-ignore_readdir_race", "-xdev", "-mindepth", "1", "-delete")
-        await jail.run(*words, writes={"/tree": path})
+        try:
+            await jail.run(*words, writes={"/tree": path})
+        except DriverError:  # Inode flags are rare, so they are looked for only in what find has left.
+            await trio.to_thread.run_sync(_clear_flags, path)
+            await jail.run(*words, writes={"/tree": path})
     await trio.to_thread.run_sync(_remove_emptied, path)  # It waits while a container lists the directory.
+
+
+def _clear_flags(path: Path) -> None:
+    try:
+        inode_flags.clear_tree(path)
+    except OSError as error:
+        raise DriverError(f"Cannot clear immutable and append-only flags in {path}: {error.strerror}") from None
 
 
 def _prepare_removal(path: Path) -> bool:
@@ -216,6 +229,7 @@ def refuse_mounts(path: Path) -> None:
 
 def _remove_emptied(path: Path) -> None:
     try:
+        inode_flags.clear(path)
         if is_directory(path):
             path.rmdir()
         else:

@@ -159,3 +159,15 @@ def test_the_names_of_many_files_are_not_kept_in_memory(tmp_path: Path) -> None:
     finally:
         tracemalloc.stop()
     assert (tmp_path / "file").stat().st_uid == 500_000
+
+
+def test_shift_changes_the_owner_of_immutable_files_and_keeps_their_flags(tree: Path) -> None:
+    protected = [str(tree / "home/user"), str(tree / "home/user/file")]
+    run("chattr", "+i", *protected)
+    try:
+        shift(tree, (), Range(500_000, 65_536).whole())
+        assert owners(tree)["home/user/file"][:2] == (501_000, 501_001)
+        with pytest.raises(PermissionError):
+            (tree / "home/user/file").write_text("y")
+    finally:
+        run("chattr", "-i", *protected)

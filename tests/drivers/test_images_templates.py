@@ -65,6 +65,16 @@ def test_what_exists_is_overwritten_unless_it_is_create_only(volume: Path) -> No
     assert made.stat().st_mode & 0o777 == 0o600
 
 
+def test_immutable_file_is_left_unchanged(volume: Path) -> None:
+    made = volume / "rootfs/etc/made"
+    made.write_text("locked")
+    subprocess.run(["chattr", "+i", made], check=True)
+    try:
+        assert render(volume, "new") == "locked"
+    finally:
+        subprocess.run(["chattr", "-i", made], check=True)
+
+
 def test_a_container_whose_metadata_are_empty_has_no_templates(volume: Path) -> None:
     """They are its own to change: what an image must have does not keep it from starting."""
     for text in ("", "{}", "architecture: vax\n"):

@@ -223,8 +223,8 @@ class Btrfs(Dir, Sender):
 def _replace(path: Path, fresh: Path, before: Path) -> None:
     """Both in one thread, so that no cancellation comes between."""
     if path.exists():
-        path.rename(before)
-    fresh.rename(path)
+        subvolumes.rename(path, before)
+    subvolumes.rename(fresh, path)
 
 
 def _snapshot_counted(source: Path, target: Path) -> bool:

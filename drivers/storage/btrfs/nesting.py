@@ -11,6 +11,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.host import inode_flags
 from lxdnode.drivers.runtime.files import Root
 from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.btrfs.subvolumes import by_number, failing, opened
@@ -109,7 +110,7 @@ def take_out(volume: Path, beside: Callable[[Inner], Path]) -> None:
     set_read_only(volume, found.values(), False)
     with failing(f"A btrfs subvolume cannot be taken out of {volume}"):
         for one in reversed(found):
-            with _place_of(volume, one) as (directory, name):
+            with _place_of(volume, one) as (directory, name), inode_flags.suspended(name, directory):
                 os.rename(name, beside(one), src_dir_fd=directory)
 
 
@@ -151,7 +152,7 @@ def _each(top: int, wanted: Iterable[int]) -> Iterator[tuple[int, int]]:
 def _place_of(volume: Path, one: Inner) -> Iterator[tuple[int, str]]:
     """The open directory in which a subvolume lies, and its name there. The directory keeps its times."""
     path = PurePosixPath(one.path)
-    with _directory(volume, str(path.parent)) as directory:
+    with _directory(volume, str(path.parent)) as directory, inode_flags.suspended(".", directory):
         before = os.fstat(directory)
         yield directory, path.name
         os.utime(directory, ns=(before.st_atime_ns, before.st_mtime_ns))

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.host import inode_flags
 from lxdnode.drivers.storage.base import is_directory
 
 _CREATE, _DESTROY, _SNAPSHOT, _SET_FLAGS = 0x5000940E, 0x5000940F, 0x50009417, 0x4008941A
@@ -139,7 +140,7 @@ def mark_received(path: Path) -> None:
 
 def rename(path: Path, new: Path) -> None:
     """Gives a subvolume, or a folder of them, another name. DriverError."""
-    with failing(f"{path} cannot be renamed"):
+    with failing(f"{path} cannot be renamed"), inode_flags.suspended(path):
         path.rename(new)
 
 
@@ -153,6 +154,7 @@ def delete(path: Path) -> None:
     """Removes a subvolume, and those that lie in it. DriverError."""
     delete_below(path)
     with failing(f"The btrfs subvolume {path} cannot be removed"), opened(path.parent) as parent:
+        inode_flags.clear(path)
         _change(parent, _DESTROY, _BY_NAME.pack(0, os.fsencode(path.name)))
 
 
@@ -164,7 +166,8 @@ def delete_below(path: Path) -> None:
         for number in reversed(found):
             with by_number(top, number) as subvolume:
                 _number, name, above, directory = _describe(subvolume)
-            with by_number(top, above, directory) as place:
+                inode_flags.clear(".", subvolume)
+            with by_number(top, above, directory) as place, inode_flags.suspended(".", place):
                 _change(place, _DESTROY, _BY_NAME.pack(0, name))
 
 

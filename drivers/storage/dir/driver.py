@@ -13,6 +13,7 @@ import trio
 
 from lxdnode.drivers.command import run
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.host import inode_flags
 from lxdnode.drivers.storage import tree
 from lxdnode.drivers.storage.base import (
     DIRECTORIES,
@@ -204,7 +205,7 @@ class Dir(Driver):
             raise DriverError(f"{self.path(renamed)} exists already; {volume} keeps its name")
         self.path(renamed).parent.mkdir(mode=DIRECTORIES[volume.kind][1], exist_ok=True)
         # A file system moves one thing at a time to another directory, and a container can keep its turn for ever.
-        await trio.Path(self.path(volume)).rename(self.path(renamed))
+        await trio.to_thread.run_sync(_rename, self.path(volume), self.path(renamed))
         await self._leave(volume)
 
     async def has_volume(self, volume: Volume) -> bool:
@@ -219,3 +220,9 @@ class Dir(Driver):
     async def usage(self, volume: Volume) -> int | None:
         # du over a whole tree is no bearable price for a state request; LXD leaves it out as well.
         return None
+
+
+def _rename(path: Path, new: Path) -> None:
+    # A privileged container can make the top directory of a custom volume immutable.
+    with inode_flags.suspended(path):
+        path.rename(new)
