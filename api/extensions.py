@@ -151,6 +151,7 @@ BEYOND = (
     Extension("storage_shifted", "proven"),
     Extension("custom_block_volumes", "proven"),
     Extension("linux_sysctl", "proven"),
+    Extension("container_nic_ipfilter", "proven"),
 )
 EXTENSIONS = (*LEVEL, *BEYOND)
 ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]

@@ -152,6 +152,15 @@ def rejoin(nic: Nic) -> None:
         raise DriverError(f"Interface {nic.host_name} does not go into {nic.link}: {error.args[-1]}") from None
 
 
+def set_filtered(nic: Nic) -> None:
+    """Apply a change of `filtered` to the bridge port of a veth pair. DriverError."""
+    try:
+        with _kernel() as kernel:
+            ports.set_filtered(kernel, nic.host_name, nic.filtered)
+    except (NetlinkError, OSError) as error:
+        raise DriverError(f"Cannot change the filters of interface {nic.host_name}: {error.args[-1]}") from None
+
+
 def _make_macvlan(kernel: Any, nic: Nic, network: int) -> None:
     link = socket.if_nametoindex(nic.link)
     extra = {"mtu": int(nic.mtu)} if nic.mtu else {}

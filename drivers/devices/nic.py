@@ -4,6 +4,7 @@ import secrets
 from typing import Literal
 
 import msgspec
+import trio
 
 from lxdnode.drivers.config import (
     Key,
@@ -22,6 +23,7 @@ from lxdnode.drivers.devices import cards, filtering, links, vlans
 from lxdnode.drivers.devices.device import Device, DeviceType, Part, Plug
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import openvswitch
+from lxdnode.drivers.network.allocation import NONE
 from lxdnode.drivers.runtime import netlink
 from lxdnode.drivers.runtime.configure import Nic
 
@@ -46,6 +48,12 @@ def _check(device: Device) -> None:
         raise ValueError(f"Bad nic type: {kind}")
     if kind != "p2p" and not device.get("parent"):
         raise ValueError(f"Missing parent for {kind} type nic")
+    for key, switch in filtering.IP_FILTERS.items():
+        value, is_filtered = device.get(key, ""), is_true(device.get(switch))
+        if value == NONE and not is_filtered:
+            raise ValueError(f"Cannot have {key} as none unless using {switch}")
+        if is_filtered and value not in ("", NONE) and (":" in value) != (key == "ipv6.address"):
+            raise ValueError(f'Not an IPv{key[3]} address "{value}"')
 
 
 _ONLY_FOR = {
@@ -54,6 +62,8 @@ _ONLY_FOR = {
     "host_name": ("bridged", "p2p"),
     "ipv4.address": ("bridged",),
     "ipv6.address": ("bridged",),
+    "security.ipv4_filtering": ("bridged",),
+    "security.ipv6_filtering": ("bridged",),
     "security.mac_filtering": ("bridged", "sriov"),
 }
 """The keys that only some NIC types act on."""
@@ -96,7 +106,7 @@ def _start(plug: Plug) -> list[Part]:
             f"Nic '{plug.name}' has a vlan, which '{parent}' does not know: only bridges of Open vSwitch do here. "
             "Put an interface for the VLAN into a bridge, and the container into that"
         )
-    if kind == "bridged" and is_true(nic.get("security.mac_filtering")):
+    if kind == "bridged" and filtering.is_wanted(nic):
         filtering.apply(plug, part.host_name, part.hwaddr)
         return [msgspec.structs.replace(part, filtered=True)]
     return [part]
@@ -113,10 +123,16 @@ def _check_host(name: str, nic: Device, parent: str) -> None:
 def _on_switch(name: str, nic: Device, part: Nic) -> Nic:
     """The same in a bridge of Open vSwitch, whose MTU LXC does not look up."""
     openvswitch.check_runs()
-    if is_true(nic.get("security.mac_filtering")):
-        raise DriverError(f"'{part.link}' is a bridge of Open vSwitch: '{name}' has no security.mac_filtering there")
+    _refuse_filters_on_switch(name, nic, part)
     mtu = part.mtu or str(netlink.own_interfaces()[part.link].mtu)
     return msgspec.structs.replace(part, mtu=mtu, on_switch=True, vlan=int(nic.get("vlan") or 0))
+
+
+def _refuse_filters_on_switch(name: str, nic: Device, part: Nic) -> None:
+    """Open vSwitch does not pass frames through the bridge hooks of nftables."""
+    for key in filtering.KEYS:
+        if is_true(nic.get(key)):
+            raise DriverError(f"'{part.link}' is a bridge of Open vSwitch: '{name}' has no {key} there")
 
 
 def _take_function(plug: Plug, nic: Device, card: str, hwaddr: str) -> str:
@@ -158,9 +174,26 @@ _LXC_TYPES: dict[str, Literal["veth", "macvlan", "phys"]] = {
 }
 
 
+def _update_filters(plug: Plug, part: Part) -> Part:
+    """Change the filters of a bridged NIC in place, so that the guest keeps its interface. Blocks."""
+    assert isinstance(part, Nic)
+    changed = msgspec.structs.replace(part, filtered=filtering.is_wanted(plug.entry))
+    if part.on_switch:
+        _refuse_filters_on_switch(plug.name, plug.entry, part)
+    elif changed.filtered:
+        filtering.apply(plug, part.host_name, part.hwaddr)
+        links.set_filtered(changed)
+    elif part.filtered:
+        links.set_filtered(changed)
+        filtering.remove(plug, part.host_name)
+    return changed
+
+
 async def _set(plug: Plug, parts: list[Part], fresh: bool) -> None:
-    """The limits of traffic."""
+    """The filters and the limits of traffic."""
     nic = wired(plug.entry)
+    if not fresh and nic["nictype"] == "bridged":  # `_start` has installed the filters of a fresh one.
+        parts[:] = [await trio.to_thread.run_sync(_update_filters, plug, part) for part in parts]
     limits = [parse_bits(nic.get("limits.max") or nic.get(f"limits.{way}", "")) for way in ("ingress", "egress")]
     if any(limits) and nic["nictype"] not in ("bridged", "p2p"):
         raise DriverError("Network limits are only supported on bridged and p2p interfaces")
@@ -185,9 +218,11 @@ NIC = DeviceType(
         Key("limits.ingress", bits, live=True, doc="Bits per second to the container"),
         Key("limits.egress", bits, live=True, doc="Bits per second from the container"),
         Key("limits.max", bits, live=True, doc="Both directions"),
-        Key("ipv4.address", address, live=True, extension="network", doc="Static lease"),
-        Key("ipv6.address", address, live=True, extension="network", doc="Static lease"),
+        Key("ipv4.address", or_words(address, NONE), live=True, extension="network", doc="Static lease"),
+        Key("ipv6.address", or_words(address, NONE), live=True, extension="network", doc="Static lease"),
         Key("security.mac_filtering", boolean, "false", extension="network"),
+        Key("security.ipv4_filtering", boolean, "false", live=True, extension="container_nic_ipfilter"),
+        Key("security.ipv6_filtering", boolean, "false", live=True, extension="container_nic_ipfilter"),
         Key("boot.priority", live=True, doc="For virtual machines only; LXD ignores it for containers too"),
         Key("maas.subnet.ipv4", live=True, extension="maas_network", doc="Subnet of MAAS to be registered in"),
         Key("maas.subnet.ipv6", live=True, extension="maas_network", doc="Subnet of MAAS to be registered in"),

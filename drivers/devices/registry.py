@@ -60,7 +60,8 @@ def validate_devices(devices: Mapping[str, Device], expanded: bool = False, pool
 def _check_targets(devices: Mapping[str, Device]) -> None:
     """A proxy without a process leads to an address that no other container can get."""
     nics = [wired(device) for device in devices.values() if device["type"] == "nic"]
-    own = {ip_address(nic[key]) for nic in nics for key in ("ipv4.address", "ipv6.address") if nic.get(key)}
+    values = (nic.get(key) for nic in nics for key in ("ipv4.address", "ipv6.address"))
+    own = {ip_address(value) for value in values if value and value != "none"}
     proxies = (device for device in devices.values() if device["type"] == "proxy")
     for target in filter(None, map(nat_target, proxies)):
         if ip_address(target) not in own:

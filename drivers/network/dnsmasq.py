@@ -244,23 +244,18 @@ def write_hosts(directory: Path, config: Mapping[str, str], hosts: Iterable[Host
 
 
 def host_files(config: Mapping[str, str], hosts: Iterable[Host]) -> dict[str, str]:
-    """File name -> line of every static lease. Containers with the same two addresses share the first one's line,
-    with the MACs of all; one of which only the MAC is known needs no line."""
+    """Return the static leases by file name: one file per container, one line per NIC.
+
+    No two `hosts` may share an address. A NIC with neither an address nor a DNS name needs no line."""
     named = NETWORK.value(config, "dns.mode") == "managed"
-    files: dict[str, tuple[list[str], list[str]]] = {}
-    by_addresses: dict[tuple[str, str], str] = {}
-    for host in sorted(hosts, key=lambda host: host.name):
-        addresses = (host.ipv4, host.ipv6)
-        first = by_addresses.setdefault(addresses, host.name) if all(addresses) else host.name
-        if first != host.name and first in files:
-            files[first][0].append(host.hwaddr)
-            continue
+    files: dict[str, str] = {}
+    for host in hosts:
         words = [host.ipv4] if host.ipv4 else []
         words += [f"[{host.ipv6}]"] if host.ipv6 else []
         words += [host.name] if named else []
         if words:
-            files[host.name] = ([host.hwaddr], words)
-    return {name: ",".join(macs + words) + "\n" for name, (macs, words) in files.items()}
+            files[host.name] = files.get(host.name, "") + ",".join([host.hwaddr, *words]) + "\n"
+    return files
 
 
 def _noted(pid_file: Path) -> int:

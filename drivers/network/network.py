@@ -12,6 +12,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import bridge, dnsmasq, fan, firewall, leases, legacy, openings, underlay
+from lxdnode.drivers.network.allocation import DhcpServer
 from lxdnode.drivers.network.dnsmasq import Host
 from lxdnode.drivers.network.firewall import Listing
 from lxdnode.drivers.runtime.netlink import Interface
@@ -141,6 +142,11 @@ class Network:
         """Makes the static leases those of `hosts`; nothing when the network has no dnsmasq."""
         if dnsmasq.is_wanted(self._plain):
             dnsmasq.write_hosts(self.directory, self._plain, hosts)
+
+    def dhcp_server(self) -> DhcpServer:
+        """Return the configuration and the current leases of the network's DHCP server. Blocks. DriverError."""
+        has_leases = (self.directory / "dnsmasq.leases").exists()
+        return DhcpServer(self.name, self._plain, leases.read(self.directory) if has_leases else [])
 
     async def forget(self, hwaddrs: set[str]) -> None:
         """Drops the dynamic leases of MACs that are gone, so that their addresses and names are free at once.

@@ -45,8 +45,13 @@ def join(kernel: Any, bridge: str, port: str, vlan: int = 0, *, filtered: bool =
     else:
         kernel.link("set", index=index, master=socket.if_nametoindex(bridge))
         if filtered:
-            kernel.brport("set", index=index, group_fwd_mask=_ALL_BUT_PAUSE)
+            set_filtered(kernel, port, True)
     kernel.link("set", index=index, state="up")
+
+
+def set_filtered(kernel: Any, port: str, filtered: bool) -> None:
+    """Set whether a port of a native bridge passes link-local frames to the bridge's nftables rules. NetlinkError."""
+    kernel.brport("set", index=socket.if_nametoindex(port), group_fwd_mask=_ALL_BUT_PAUSE if filtered else 0)
 
 
 def leave(kernel: Any, bridge: str, port: str) -> None:

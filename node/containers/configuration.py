@@ -4,7 +4,7 @@ Owns the words for what does not fit, and that keys of newer servers are kept; r
 (`rules.py` does)."""
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ from lxdnode.drivers.devices.disk import is_root
 from lxdnode.drivers.devices.nic import wired
 from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
 from lxdnode.drivers.network.addresses import is_within
+from lxdnode.drivers.network.keys import is_set
 from lxdnode.node.containers.records import Config, Container, Devices, Expanded, overlay
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.networks import rules as network_rules
@@ -116,15 +117,10 @@ def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> 
             raise NodeError(f'Invalid devices: Device validation failed for "{name}": {words}')
 
 
-def check_start(view: View, found: Expanded, others: Iterable[tuple[str, Devices]]) -> None:
-    """NodeError with LXD's words for a static address that a container would not get now: its network has another
-    subnet since, or one of the `others` has it, by name and expanded devices: those that run beside it."""
-    taken = {(nic["parent"], nic[key]): name for name, devices in others for _, nic, key in _static(devices)}
+def check_start(view: View, found: Expanded) -> None:
+    """Raise NodeError, with LXD's message, if a static address does not fit the current subnet of its network."""
     for name, nic, key in _static(found.devices):
-        words = _misplaced(view, found.container.member, nic, key)
-        if owner := taken.get((nic["parent"], nic[key])):
-            words = f'IP address "{nic[key]}" already defined on another NIC, of {owner}'
-        if words:
+        if words := _misplaced(view, found.container.member, nic, key):
             raise NodeError(f'Failed start validation for device "{name}": {words}')
 
 
@@ -132,7 +128,7 @@ def _static(devices: Devices) -> Iterator[tuple[str, Device, str]]:
     """(name, device, key) of each static address in a bridge."""
     for name, nic in ((name, wired(device)) for name, device in devices.items()):
         if nic["type"] == "nic" and nic.get("nictype") == "bridged":
-            yield from ((name, nic, key) for key in ("ipv4.address", "ipv6.address") if nic.get(key))
+            yield from ((name, nic, key) for key in ("ipv4.address", "ipv6.address") if is_set(nic, key))
 
 
 def _misplaced(view: View, member: int, nic: Device, key: str) -> str:
@@ -140,6 +136,8 @@ def _misplaced(view: View, member: int, nic: Device, key: str) -> str:
     id = network_rules.find_id(view, nic["parent"])
     network = view.get(NETWORKS, id) if id else None
     subnet = network.whole(member).get(key, "") if network else ""
+    if "/" in subnet and is_within(nic[key], subnet.partition("/")[0]):
+        return f'IP address "{nic[key]}" is assigned to parent managed network device "{nic["parent"]}"'
     if "/" not in subnet or is_within(nic[key], subnet):
         return ""
     return f'Device IP address "{nic[key]}" not within network "{nic["parent"]}" subnet'

@@ -235,7 +235,7 @@ class Lifecycle:
         if live.is_frozen and not force:
             raise NodeError("container is not running")
         async with self.exclusive(id, "restart"):
-            self.runner.check_addresses(id)  # It runs on when it could not start again.
+            self.runner.addresses.check_start(self._get(id))  # It runs on when it could not start again.
             unsupported.check_restrictions(self._get(id))
             await self._end(id, live, timeout, force, power="RUNNING")
             try:

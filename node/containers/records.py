@@ -5,6 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from lxdnode.drivers.config import is_true
+from lxdnode.drivers.devices.filtering import IP_FILTERS
 from lxdnode.drivers.host.idmap import IdMap, decode
 from lxdnode.node.errors import NotFound
 from lxdnode.node.profiles.records import PROFILES, Profile
@@ -43,16 +45,24 @@ class Container(Record, frozen=True):
     created_at: float = 0.0
 
 
+class Allocation(Record, frozen=True):
+    """The addresses chosen for a NIC with an IP filter, by device key (`ipv4.address`), and their network."""
+
+    network: str = ""
+    addresses: dict[str, str] = {}
+
+
 class Status(Record, frozen=True):
     """`(status, "", ID)`: written by every transition, so that those never conflict with edits.
 
     `volatile`: the `volatile.*` keys. `last_used_at`: Unix time of the last start, 0 = never. `stateful`: the state of
-    its processes lies beside its files; it is stopped."""
+    its processes lies beside its files; it is stopped. `allocations`: by device name, see `allocations.py`."""
 
     state: str = STOPPED
     volatile: dict[str, str] = {}
     last_used_at: float = 0.0
     stateful: bool = False
+    allocations: dict[str, Allocation] = {}
 
 
 class Snapshot(Record, frozen=True):
@@ -116,6 +126,17 @@ class Expanded:
     def name(self) -> str:
         """The container's name."""
         return self.container.name
+
+    @property
+    def effective_devices(self) -> Devices:
+        """The devices, with the allocated address in place for each IP filter that has no static one."""
+        devices = dict(self.devices)
+        for name, allocation in self.status.allocations.items():
+            nic = devices.get(name, {})
+            if (nic.get("network") or nic.get("parent")) == allocation.network:
+                needed = (key for key in allocation.addresses if is_true(nic.get(IP_FILTERS[key])))
+                devices[name] = {key: allocation.addresses[key] for key in needed} | nic
+        return devices
 
     @property
     def idmap(self) -> IdMap:

@@ -18,7 +18,7 @@ from lxdnode.drivers.devices.nic import wired
 from lxdnode.drivers.host.idmap import Range
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.storage.keys import known_volume_keys
-from lxdnode.node.containers import configuration, names, unsupported, volatile
+from lxdnode.node.containers import allocations, configuration, names, unsupported, volatile
 from lxdnode.node.containers.backups import rules as backup_rules
 from lxdnode.node.containers.records import (
     CONTAINERS,
@@ -321,6 +321,7 @@ def forget(draft: Draft, id: str) -> None:
     backup_rules.forget_all(draft, id)
     status = draft.get(STATUS, id) or Status()
     volatile.release(draft, id, status.volatile, container.member)
+    allocations.release(draft, id, status)
     _refer(draft, id, _targets(draft, container), set())
     draft.unname(KIND, container.name)
     names.release(draft, id)

@@ -3,7 +3,7 @@
 Owns the defaults that need this host (free subnets) and the order of document and host in a rename; refuses to decide
 what is allowed (`rules.py`)."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 
@@ -13,6 +13,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import addresses, interfaces, leases, underlay
+from lxdnode.drivers.network.allocation import DhcpServer
 from lxdnode.drivers.network.dnsmasq import Host
 from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.network import Network as Bridge
@@ -47,6 +48,8 @@ class Networks(Keeper[Network]):
         self._hosts: dict[str, list[Host]] = {}
         """The hosts of each network as they were written last."""
         self._wanted = users.Hosts()
+        self.held_addresses: Callable[[], users.Held] = dict
+        """Set by the part that runs containers, which is built after this one."""
         self._writing = trio.Lock()
         self.repairs = Repairs(node, self._running, self._writing, self._repair)
 
@@ -57,7 +60,7 @@ class Networks(Keeper[Network]):
         bridge = self._bridge(record)
         self._running.pop(record.name, None)  # Else an interface that leaves is taken in again.
         async with self._writing:  # Else its server is started by who writes static leases, too.
-            hosts = (await self._wanted.by_network(self._node.log)).get(record.name, [])
+            hosts = (await self._wanted.by_network(self._node.log, self.held_addresses())).get(record.name, [])
             await bridge.start(hosts)
             self._running[record.name], self._hosts[record.name] = bridge, hosts
         with suppress(DriverError):  # `repairs` finds it closed, and says so.
@@ -106,7 +109,7 @@ class Networks(Keeper[Network]):
     async def _write_hosts(self) -> None:
         """One at a time: an older state must not be written over a newer one."""
         async with self._writing:
-            await self._write_hosts_of(await self._wanted.by_network(self._node.log))
+            await self._write_hosts_of(await self._wanted.by_network(self._node.log, self.held_addresses()))
 
     async def _write_hosts_of(self, found: Mapping[str, list[Host]]) -> None:
         for name, bridge in list(self._running.items()):
@@ -115,12 +118,32 @@ class Networks(Keeper[Network]):
                 continue
             try:
                 bridge.write_hosts(hosts)
-                if gone := {host.hwaddr for host in before} - {host.hwaddr for host in hosts}:
-                    await bridge.forget(gone)
+                gone = {host.hwaddr for host in before} - {host.hwaddr for host in hosts}
+                if stale := gone | self._displaced(bridge, hosts):
+                    await bridge.forget(stale)
             except (OSError, DriverError) as error:
                 logger.warning("static leases not written", network=name, error=str(error))
             else:
                 self._hosts[name] = hosts
+
+    def _displaced(self, bridge: Bridge, hosts: list[Host]) -> set[str]:
+        """Return the MAC addresses of stopped containers whose lease is for another container's static address.
+
+        dnsmasq would give the new owner a dynamic address until that lease expires."""
+        owners = {address: host.hwaddr for host in hosts for address in (host.ipv4, host.ipv6) if address}
+        if not owners:
+            return set()
+        held = self.held_addresses()
+        stopped = {host.hwaddr for host in hosts if (bridge.name, host.hwaddr) not in held}
+        found = bridge.dhcp_server().leases
+        return {one.hwaddr for one in found if owners.get(one.address, one.hwaddr) != one.hwaddr} & stopped
+
+    async def dhcp_server(self, name: str) -> DhcpServer | None:
+        """Return the state of a network's DHCP server on this member, or None for an unmanaged bridge."""
+        view = self._node.store.view()
+        if rules.find_id(view, name) is None:
+            return None
+        return await trio.to_thread.run_sync(self._bridge(view.named(NETWORKS, name)[1]).dhcp_server)
 
     # Requests.
 

@@ -3,14 +3,16 @@
 Owns what counts as a use (spec/networks.md 1). A scan, and not references: a nic may come from a profile, name a
 network before that exists, and keep the name when the network changes its own."""
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+import ipaddress
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from types import MappingProxyType
 
 import trio
 
 from lxdnode.drivers.devices.nic import wired
 from lxdnode.drivers.network.dnsmasq import Host
-from lxdnode.node.containers.records import CONTAINERS, STATUS, Expanded, expand
+from lxdnode.node.containers.records import CONTAINERS, STATUS, STOPPED, Expanded, expand
 from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.store.documents import View
 from lxdnode.raft.log import Log
@@ -18,6 +20,9 @@ from lxdnode.raft.log import Log
 _SLICE = 64
 """After so many of a scan others may run."""
 _TYPES = ("bridged", "macvlan", "physical", "sriov")
+Held = Mapping[tuple[str, str], str]
+"""(network, IP or MAC address) -> id of the container that runs or starts with the address on this member."""
+_NONE_HELD: Held = MappingProxyType({})
 
 
 @dataclass(frozen=True)
@@ -25,6 +30,7 @@ class Nic:
     """A nic of a container: the host's interface that it hangs on, and what its leases are made of."""
 
     container: str
+    device: str
     type: str
     parent: str
     hwaddr: str
@@ -40,18 +46,37 @@ def nics(view: View) -> Iterator[Nic]:
 
 def nics_of(found: Expanded) -> Iterator[Nic]:
     """The nics of one container."""
-    for name, device in ((name, wired(entry)) for name, entry in found.devices.items()):
-        if device.get("type") != "nic" or device.get("nictype") not in _TYPES:
-            continue
-        vlan, parent = device.get("vlan", ""), device.get("parent", "")
-        yield Nic(
-            container=found.name,
-            type=device["nictype"],
-            parent=f"{parent}.{vlan}" if vlan and device["nictype"] != "sriov" else parent,
-            hwaddr=device.get("hwaddr") or found.local.get(f"volatile.{name}.hwaddr", ""),
-            ipv4=device.get("ipv4.address", ""),
-            ipv6=device.get("ipv6.address", ""),
-        )
+    for name, device in found.effective_devices.items():
+        if nic := describe(found.name, name, device, found.local.get(f"volatile.{name}.hwaddr", "")):
+            yield nic
+
+
+def describe(container: str, name: str, device: Mapping[str, str], hwaddr: str) -> Nic | None:
+    """Return a device as a Nic with its addresses in canonical form, or None if it has no parent interface.
+
+    Args:
+        hwaddr: The MAC address to use if the device has none of its own.
+    """
+    device = wired(device)
+    if device.get("type") != "nic" or device.get("nictype") not in _TYPES:
+        return None
+    vlan, parent = device.get("vlan", ""), device.get("parent", "")
+    return Nic(
+        container=container,
+        device=name,
+        type=device["nictype"],
+        parent=f"{parent}.{vlan}" if vlan and device["nictype"] != "sriov" else parent,
+        hwaddr=(device.get("hwaddr") or hwaddr).lower(),
+        ipv4=_canonical(device.get("ipv4.address", "")),
+        ipv6=_canonical(device.get("ipv6.address", "")),
+    )
+
+
+def _canonical(address: str) -> str:
+    try:
+        return address and str(ipaddress.ip_address(address))
+    except ValueError:
+        return ""  # `none`
 
 
 def containers(view: View, network: str) -> list[str]:
@@ -69,6 +94,41 @@ async def by_network(view: View) -> dict[str, list[str]]:
     return {parent: sorted(names) for parent, names in found.items()}
 
 
+@dataclass(frozen=True)
+class _Candidate:
+    """A NIC's wish for a static lease. Of several that want one address, the highest `rank` gets it."""
+
+    id: str
+    network: str
+    host: Host
+    rank: tuple[bool, bool, float, float]
+
+
+def _candidates(found: Expanded, member: int) -> list[_Candidate]:
+    """Running containers go first, then this member's, then the one that ran last, which may still have the lease."""
+    container, status = found.container, found.status
+    rank = (status.state != STOPPED, container.member == member, status.last_used_at, -container.created_at)
+    return [_Candidate(found.id, nic.parent, host, rank) for nic in nics_of(found) if (host := host_of(nic))]
+
+
+def _resolve(candidates: list[_Candidate], held: Held) -> dict[str, list[Host]]:
+    """Give each address to one NIC. Of duplicates, dnsmasq would use whichever file it happens to read first."""
+    owners = dict(held)
+
+    def wins(one: _Candidate, address: str) -> bool:
+        return bool(address) and owners.setdefault((one.network, address), one.id) == one.id
+
+    found: dict[str, list[Host]] = {}
+    for one in sorted(candidates, key=lambda one: one.rank, reverse=True):
+        if wins(one, (host := one.host).hwaddr):
+            if host.ipv4 and not wins(one, host.ipv4):
+                host = replace(host, ipv4="")
+            if host.ipv6 and not wins(one, host.ipv6):
+                host = replace(host, ipv6="")
+            found.setdefault(one.network, []).append(host)
+    return {network: sorted(hosts, key=lambda host: host.name) for network, hosts in found.items()}
+
+
 class Hosts:
     """What each dnsmasq must know of the containers on its network. It is asked after each change of a container, on
     every member, so it reads only those that have changed since."""
@@ -76,25 +136,21 @@ class Hosts:
     def __init__(self) -> None:
         self._log: Log | None = None
         self._index = 0
-        self._of: dict[str, list[tuple[str, Host]]] = {}
-        """Container id -> (network, host) of its nics, as they were at `_index` of `_log`."""
+        self._of: dict[str, list[_Candidate]] = {}
+        """Container id -> its nics, as they were at `_index` of `_log`."""
 
-    async def by_network(self, log: Log) -> dict[str, list[Host]]:
-        """Network -> its hosts in the newest state of a log, by container id."""
+    async def by_network(self, log: Log, held: Held = _NONE_HELD) -> dict[str, list[Host]]:
+        """Network -> its hosts in the newest state of a log, by container name. No two share an address."""
         view, changed = View(log.state), self._changed(log)
         known = {} if changed is None else dict(self._of)
         for count, id in enumerate(view.documents(CONTAINERS.name, "") if changed is None else changed, 1):
             known.pop(id, None)
             if view.get(CONTAINERS, id):
-                known[id] = [(nic.parent, host) for nic in nics_of(expand(view, id)) if (host := host_of(nic))]
+                known[id] = _candidates(expand(view, id), log.identity.member)
             if count % _SLICE == 0:
                 await trio.lowlevel.checkpoint()
         self._log, self._index, self._of = log, view.state.index, known
-        found: dict[str, list[Host]] = {}
-        for id in sorted(known):
-            for network, host in known[id]:
-                found.setdefault(network, []).append(host)
-        return found
+        return _resolve([one for id in sorted(known) for one in known[id]], held)
 
     def _changed(self, log: Log) -> set[str] | None:
         """The ids of the containers that may have other nics by now; None when any may."""

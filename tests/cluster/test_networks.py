@@ -222,7 +222,9 @@ def test_a_static_address_that_a_container_would_not_get_is_told_at_its_start(
         body = {"name": name, "source": source, "devices": {"eth0": nic}}
         cluster[1].post("/1.0/containers?target=m2", body)
     cluster[1].put("/1.0/containers/first/state", {"action": "start"})
-    with pytest.raises(ApiError, match='^Failed start .* "eth0": IP address "10.97.1.7" already defined .* of first$'):
+    with pytest.raises(
+        ApiError, match='^Failed start .* "eth0": IP address "10.97.1.7" already defined .* of first. St'
+    ):
         cluster[1].put("/1.0/containers/second/state", {"action": "start"})
     cluster[1].patch(f"{NETWORKS}/still", {"config": {"ipv4.address": "10.97.2.1/24"}})
     with pytest.raises(ApiError, match='not within network "still" subnet'):

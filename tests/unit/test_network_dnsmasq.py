@@ -44,14 +44,14 @@ def test_ipv6_is_stateless_unless_asked_otherwise() -> None:
     assert words(ipv4__address="10.0.0.1/24", ipv6__address="fd42::1/64").count("--dhcp-authoritative") == 1
 
 
-def test_hosts_have_a_file_each_and_copies_share_one() -> None:
+def test_each_container_has_a_file_with_a_line_per_nic() -> None:
     hosts = [
         Host("c1", "00:16:3e:00:00:01", "10.0.0.5", "fd42::5"),
-        Host("c2", "00:16:3e:00:00:02", "10.0.0.5", "fd42::5"),
+        Host("c1", "00:16:3e:00:00:02", "10.0.0.6"),
         Host("c3", "00:16:3e:00:00:03"),
     ]
     assert host_files({}, hosts) == {
-        "c1": "00:16:3e:00:00:01,00:16:3e:00:00:02,10.0.0.5,[fd42::5],c1\n",
+        "c1": "00:16:3e:00:00:01,10.0.0.5,[fd42::5],c1\n00:16:3e:00:00:02,10.0.0.6,c1\n",
         "c3": "00:16:3e:00:00:03,c3\n",
     }
     assert host_files({"dns.mode": "dynamic"}, hosts[2:]) == {}

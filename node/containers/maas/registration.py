@@ -37,7 +37,7 @@ def wanted(found: Expanded | None) -> Wanted:
     interfaces = []
     for name, device in sorted(found.devices.items()) if found else ():
         nic = volatile.of_device(found.status.volatile, name) | device if found else {}
-        subnets = {nic[key]: nic.get(address, "") for key, address in _KEYS.items() if nic.get(key)}
+        subnets = {nic[key]: nic.get(address, "").replace("none", "") for key, address in _KEYS.items() if nic.get(key)}
         if subnets and nic["type"] == "nic" and nic.get("hwaddr"):
             interfaces.append(Interface(nic.get("name", name), nic["hwaddr"].lower(), subnets))
     return Wanted(found.name.lower(), tuple(interfaces)) if found and interfaces else Wanted()

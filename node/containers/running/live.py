@@ -27,8 +27,7 @@ from lxdnode.drivers.runtime.configure import Nic
 from lxdnode.drivers.runtime.containers import Running, Target
 from lxdnode.drivers.runtime.inside import hold_namespace
 from lxdnode.drivers.runtime.reach import open_files, reach
-from lxdnode.node.containers import configuration
-from lxdnode.node.containers.records import FROZEN, RUNNING, STOPPED, Devices, Expanded, expand
+from lxdnode.node.containers.records import FROZEN, RUNNING, STOPPED, Devices, Expanded
 from lxdnode.node.containers.running.permits import Permits
 from lxdnode.node.containers.running.plugged import Plugged, save_plugged
 from lxdnode.node.node import Node
@@ -334,9 +333,3 @@ class LiveContainers:
     async def disk_usage(self, found: Expanded) -> int | None:
         """Bytes that a container's volume takes, where the driver of its pool can tell."""
         return await self._storage.usage(found.container)
-
-    def check_addresses(self, id: str) -> None:
-        """NodeError with LXD's words when a container would not get its static addresses at a start."""
-        view = self._node.store.view()
-        others = ((live.running.name, live.wanted) for other, live in self._live.items() if other != id)
-        configuration.check_start(view, expand(view, id), others)

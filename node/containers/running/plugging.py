@@ -325,7 +325,7 @@ class Plugging:
         with another one mounted over it, neither could go alone."""
         paths, pools, nodes = self._paths(found), self._directory / POOLS, set[str]()
         idmap = found.idmap if is_mapped else ()
-        for name, entry in sorted(found.devices.items(), key=_order):
+        for name, entry in sorted(found.effective_devices.items(), key=_order):
             if entry["type"] == "none" or is_root(entry) or not DEVICE_TYPES[entry["type"]].is_there(entry, pools):
                 continue
             if entry["type"] in ("unix-char", "unix-block"):

@@ -29,6 +29,7 @@ from lxdnode.node.containers import rules, unsupported, volatile
 from lxdnode.node.containers.maas.registration import Registration
 from lxdnode.node.containers.records import FROZEN, RUNNING, Expanded, expand
 from lxdnode.node.containers.running import starting
+from lxdnode.node.containers.running.addresses import AddressGuard
 from lxdnode.node.containers.running.hotplug import Hotplug, Lxcfs
 from lxdnode.node.containers.running.live import Live, LiveContainers, listen, load_applied, save_applied
 from lxdnode.node.containers.running.owners import RootOwners, VolumeOwners
@@ -70,6 +71,8 @@ class Runner(LiveContainers):
         self._plugging: Plugging
         self._serve_guest: Handler
         self.reports = Reports(node, self.state)
+        self.addresses = AddressGuard(node, networks, self.reports, self._live)
+        networks.held_addresses = self.addresses.held
         self.takeover = Takeover(node, self, self.reports, self.layout)
         self.found = trio.Event()
         self._resources = Resources(storage, self.layout, self._live, node.directory / POOLS)
@@ -118,7 +121,15 @@ class Runner(LiveContainers):
         """Starts a container that does not run, and reports it; `stateful`: its processes go on from the state that is
         kept. `held`: not before `go_on`, and nothing is reported until then. DriverError; nothing of it runs then, and
         its state is still kept."""
-        found = await self._gather(id)
+        unsupported.check_start(expand(self._node.store.view(), id))
+        await self._fill_in(id)
+        found = await self.addresses.allocate(id, in_use=stateful)
+        async with self.addresses.starting(found):
+            await self._start(found, event, stateful, held)
+
+    async def _start(self, found: Expanded, event: str, stateful: bool, held: bool) -> None:
+        id = found.id
+        await self._gather(found)
         paths, rootfs = self.paths(found.name), self.rootfs(found)
         idmapped, disk_map = await self.owners.prepare(found, rootfs)
         if not stateful:
@@ -165,13 +176,8 @@ class Runner(LiveContainers):
         if started.id in self._live and (now.config, now.devices) != (started.config, started.devices):
             self.update(started.id)
 
-    async def _gather(self, id: str) -> Expanded:
-        """Has what a container needs for a start in the documents and on this host. All of it may stay when the start
-        fails."""
-        unsupported.check_start(expand(self._node.store.view(), id))
-        self.check_addresses(id)
-        await self._fill_in(id)
-        found = expand(self._node.store.view(), id)
+    async def _gather(self, found: Expanded) -> None:
+        """Prepare what a container needs on this host for a start. All of it may stay when the start fails."""
         self.maas.follow(found)  # It does not wait for that: MAAS may be in one of the containers.
         await self._storage.make_ready(found.container.pool, found.name)
         self._warn_about_host(found)
@@ -180,7 +186,6 @@ class Runner(LiveContainers):
             await modules.load(wanted)
         await self._networks.write_static_leases(found)
         await trio.to_thread.run_sync(self.paths(found.name).make)
-        return found
 
     def _warn_about_host(self, found: Expanded) -> None:
         """Log the supported keys that this host cannot apply. LXD ignores them on such a host too."""
@@ -278,7 +283,9 @@ class Runner(LiveContainers):
         if before.get("limits.cpu") != found.config.get("limits.cpu"):
             self._resources.write_cpus(self._resources.balance({}))
         await self._storage.shared.fetch(found.devices.values())
-        await self._plugging.bring(found, live)
+        with self.addresses.changing(found, live):
+            await self._networks.write_static_leases(found)  # Before a new NIC asks for its address.
+            await self._plugging.bring(found, live)
 
     async def _restrict(self, found: Expanded, live: Live) -> None:
         async with Undo() as undo:
@@ -295,8 +302,7 @@ class Runner(LiveContainers):
             await self.reports.transact(
                 f"plug devices into {found.name}", lambda draft: rules.complete(draft, id, self.host)
             )
-            return expand(self._node.store.view(), id)
-        return found
+        return await self.addresses.allocate(id, in_use=True)
 
     def look_after(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
         """Lets work go on until it ends, or this daemon does. It begins once it is known what runs."""
