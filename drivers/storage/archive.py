@@ -3,12 +3,13 @@
 Owns the tools and their options, and that nothing is unpacked outside its volume; refuses to know what `index.yaml`
 and `backup.yaml` say."""
 
+import fcntl
 import hmac
 import os
 import subprocess
 import tempfile
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager, suppress
 from pathlib import Path
 
 import trio
@@ -32,6 +33,8 @@ _SIGNATURE_PREFIX = b"lxd-node backup hmac-sha256 "
 _SIGNATURE_SIZE = 512
 """The signature is one tar block after the end-of-archive marker, where tar and LXD ignore it."""
 _READ_SIZE = 1 << 20
+_LARGE_RECORDS = "--record-size=128K"
+"""Each write of tar wakes the event loop, and tar's default is 10 KiB."""
 
 
 async def pack(
@@ -76,18 +79,22 @@ async def _write_signed(target: Path, argv: Sequence[str], reads: jail.Trees, co
     compress = compressors.command(compressor) or ("cat",)
     with writing(target) as descriptor:
         async with (
-            jail.running(*argv, name="tar", reads=reads, stdout=subprocess.PIPE) as tar,
+            jail.running(*argv, _LARGE_RECORDS, name="tar", reads=reads, stdout=subprocess.PIPE) as tar,
             jail.running(*compress, name=compress[0], stdin=subprocess.PIPE, stdout=descriptor) as writer,
-            aclosing(_signed(stream.blocks(tar), key)) as signed,
         ):
-            await stream.feed(writer, signed)
+            assert isinstance(tar.stdout, trio.lowlevel.FdStream) and isinstance(writer.stdin, trio.lowlevel.FdStream)
+            for pipe in (tar.stdout, writer.stdin):
+                with suppress(PermissionError):  # The host limits the size of pipes.
+                    fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, _READ_SIZE)
+            async with aclosing(_signed(tar.stdout, key)) as signed:
+                await stream.feed(writer, signed)
         await trio.to_thread.run_sync(os.fdatasync, descriptor)
 
 
-async def _signed(chunks: AsyncIterator[bytes | bytearray], key: bytes) -> AsyncGenerator[bytes, None]:
+async def _signed(source: trio.abc.ReceiveStream, key: bytes) -> AsyncGenerator[bytes, None]:
     mac = hmac.new(key, digestmod="sha256")
-    async for chunk in chunks:
-        mac.update(chunk)
+    while chunk := await source.receive_some(_READ_SIZE):
+        await trio.to_thread.run_sync(mac.update, chunk)
         yield bytes(chunk)
     yield _signature(mac)
 
