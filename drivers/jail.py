@@ -18,8 +18,9 @@ from pathlib import Path
 
 import trio
 
-from lxdnode.drivers import command
+from lxdnode.drivers import command, syscalls
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.host import apparmor
 
 Trees = Mapping[str, Path]
 """Directories, or files, by the names that a tool has for them (`/source`). None may be a link itself."""
@@ -116,7 +117,9 @@ def _walls(reads: Trees, writes: Trees, calls: bytes, has_proc: bool) -> Iterato
     """The words that come before a tool's own, and the descriptors that go with them. `calls`: its filter."""
     command.require(_WALLS[0])
     descriptors: list[int] = []
-    words = ["prlimit", f"--data={_MEMORY}", *_WALLS, *(_PROC if has_proc else _EMPTY_PROC)]
+    # Ubuntu's profile for bwrap denies all capabilities to its children, also root's: tar could not set owners.
+    unconfined = apparmor.without_profile("bwrap")
+    words = ["prlimit", f"--data={_MEMORY}", *unconfined, *_WALLS, *(_PROC if has_proc else _EMPTY_PROC)]
     try:
         for option, trees in (("--ro-bind-fd", reads), ("--bind-fd", writes)):
             for name, path in trees.items():
@@ -143,7 +146,7 @@ def _only_ioctls(requests: Sequence[int]) -> bytes:
     """The beginning of a filter, which denies all other requests. libseccomp cannot say "none of these"."""
     program = [
         (_LOAD, 0, 0, _CALL_AT),
-        (_IF_EQUAL, 0, len(requests) + 2, _libseccomp().seccomp_syscall_resolve_name(b"ioctl")),
+        (_IF_EQUAL, 0, len(requests) + 2, syscalls.number("ioctl")),
         (_LOAD, 0, 0, _REQUEST_AT),
         *((_IF_EQUAL, len(requests) - index, 0, request) for index, request in enumerate(requests)),
         (_RETURN, 0, 0, _FAIL | errno.ENOTTY),
@@ -152,14 +155,9 @@ def _only_ioctls(requests: Sequence[int]) -> bytes:
 
 
 @cache
-def _libseccomp() -> ctypes.CDLL:
-    return ctypes.CDLL("libseccomp.so.2")
-
-
-@cache
 def _filter(denied: tuple[str, ...]) -> bytes:
     """The filter that denies a tool what is no work on files, as the kernel takes it."""
-    library = _libseccomp()
+    library = syscalls.libseccomp
     library.seccomp_init.restype = ctypes.c_void_p
     rules = ctypes.c_void_p(library.seccomp_init(ctypes.c_uint32(_ALLOW)))
     file = os.memfd_create("filter")

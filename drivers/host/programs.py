@@ -4,11 +4,11 @@ Owns the form of their instructions and the kernel's call for them; refuses to k
 
 import ctypes
 import os
-import platform
 import struct
 
-_SYSCALLS = {"x86_64": 321, "aarch64": 280}
-"""Of `bpf`, by the architecture of this host."""
+from lxdnode.drivers import syscalls
+
+_BPF = syscalls.number("bpf")
 _LOAD = 5
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -27,9 +27,7 @@ def load(kind: int, program: bytes) -> int:
 
 def ask(command: int, request: bytes) -> int:
     """The kernel's call for programs. OSError."""
-    if platform.machine() not in _SYSCALLS:
-        raise OSError(f"not supported on {platform.machine()}")
-    answer = int(_libc.syscall(_SYSCALLS[platform.machine()], command, request, len(request)))
+    answer = int(_libc.syscall(_BPF, command, request, len(request)))
     if answer < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return answer

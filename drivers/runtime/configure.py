@@ -171,7 +171,7 @@ class Configuration:
     idmapped: bool = False
     readonly: bool = False
     nesting: bool = False
-    architecture: str = "x86_64"
+    architecture: str = os.uname().machine
     seccomp: Path | None = None
     apparmor: str = ""
     own_policy: bool = False

@@ -8,6 +8,8 @@ import ctypes
 import errno
 import os
 
+from lxdnode.drivers import syscalls
+
 _UMASK = 0o022
 _FREE = 2**64 - 1
 _MIB = 2**20
@@ -29,9 +31,9 @@ _LIMITS = {
     15: (_FREE, _FREE),  # rttime
 }
 """Soft and hard limit by the kernel's number. That of pending signals (11) is the kernel's own for this host."""
-_IOPRIO_SET = {"x86_64": 251, "aarch64": 30}
+_IOPRIO_SET = syscalls.number("ioprio_set")
 _PROCESS = 1
-_KEYCTL = {"x86_64": 250, "aarch64": 219}
+_KEYCTL = syscalls.number("keyctl")
 _JOIN_SESSION_KEYRING = 1
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -44,7 +46,7 @@ def take() -> None:
     os.umask(_UMASK)
     for kind, (soft, hard) in _LIMITS.items():
         _limit(kind, soft, hard)
-    _libc.syscall(_IOPRIO_SET.get(os.uname().machine, -1), _PROCESS, 0, 0)
+    _libc.syscall(_IOPRIO_SET, _PROCESS, 0, 0)
     for change in (_be_scheduled_as_others, _use_all_processors, _die_as_others):
         try:
             change()
@@ -56,7 +58,7 @@ def leave_keys() -> None:
     """Gives this process an empty session keyring, where the kernel lets it have keys. OSError when there is no room.
 
     Whoever inherits one may use its keys, whatever ids he has; liblxc makes a new one only for an init that starts."""
-    failed = _libc.syscall(_KEYCTL.get(os.uname().machine, -1), _JOIN_SESSION_KEYRING, None) < 0
+    failed = _libc.syscall(_KEYCTL, _JOIN_SESSION_KEYRING, None) < 0
     if failed and ctypes.get_errno() in (errno.EDQUOT, errno.ENOMEM):
         raise OSError(ctypes.get_errno(), "No keyring can be made (sysctl kernel.keys)")
 

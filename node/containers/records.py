@@ -8,6 +8,7 @@ from typing import Literal
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.filtering import IP_FILTERS
 from lxdnode.drivers.host.idmap import IdMap, decode
+from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.node.errors import NotFound
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.documents import Record, Table, View
@@ -33,7 +34,7 @@ class Container(Record, frozen=True):
     phase: Phase = "created"
     operation: str = ""
     incarnation: int = 0
-    architecture: str = "x86_64"
+    architecture: str = host_architectures()[0]
     description: str = ""
     ephemeral: bool = False
     config: dict[str, str] = {}
@@ -75,7 +76,7 @@ class Snapshot(Record, frozen=True):
 
     name: str
     phase: Phase = "created"
-    architecture: str = "x86_64"
+    architecture: str = host_architectures()[0]
     description: str = ""
     ephemeral: bool = False
     config: dict[str, str] = {}

@@ -6,7 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
+from lxdnode.drivers import jail
 from lxdnode.drivers.host import apparmor
 from tests.harness.daemons import ApiError, Daemon, within
 
@@ -163,3 +165,37 @@ def test_what_ended_without_a_daemon_is_unloaded_by_the_next(box: Box, server: D
     assert box.is_loaded()
     server.start().wait_ready(120)
     within(60, "its end is noticed", lambda: server.get(box.url)["status"] == "Stopped" and not box.is_loaded())
+
+
+@pytest.mark.parametrize("box", [{"security.nesting": "true"}], indirect=True)
+def test_a_container_creates_user_namespaces(box: Box) -> None:
+    """AppArmor 4 denies them unless the profile names an older ABI."""
+    assert box.run("unshare -U true") == 0
+
+
+_BWRAP_PROFILE = Path("/usr/share/apparmor/extra-profiles/bwrap-userns-restrict")
+_LIKE_BWRAP_PROFILE = b"""
+profile bwrap /usr/bin/bwrap flags=(attach_disconnected) {
+  capability, mount, umount, pivot_root, network, signal, unix, ptrace,
+  /{,**} rwlkm,
+  /** px -> &unpriv_bwrap,
+}
+profile unpriv_bwrap flags=(attach_disconnected) { file, signal, unix, deny capability, }
+"""
+
+
+def test_sandboxed_tools_keep_their_capabilities_under_ubuntus_bwrap_profile(tmp_path: Path) -> None:
+    """That profile denies all capabilities to the children of bwrap, so tar could not unpack an image."""
+    was_loaded = "bwrap (enforce)" in PROFILES.read_text().splitlines()
+    profile = _BWRAP_PROFILE.read_bytes() if _BWRAP_PROFILE.exists() else b"abi <abi/3.0>," + _LIKE_BWRAP_PROFILE
+    if not was_loaded:
+        subprocess.run(["apparmor_parser", "--add", "--skip-cache"], input=profile, check=True)
+    try:
+        mounts = [word for path in ("/usr", "/lib", "/lib64", str(tmp_path)) for word in ("--bind-try", path, path)]
+        plain = ["bwrap", *mounts, "--cap-add", "CAP_CHOWN", "chown", "1000", str(tmp_path)]
+        assert b"not permitted" in subprocess.run(plain, capture_output=True).stderr
+        trio.run(lambda: jail.run("chown", "1000", "/target", writes={"/target": tmp_path}))
+        assert tmp_path.stat().st_uid == 1000
+    finally:
+        if not was_loaded:
+            subprocess.run(["apparmor_parser", "--remove", "--skip-cache"], input=profile, check=True)
