@@ -121,7 +121,10 @@ async def _context(pin: str) -> ssl.SSLContext:
     """With a pin the certificate is the whole check, as between members. Whom the system trusts is read by a thread: it
     is a file of hundreds of certificates."""
     if not pin:
-        return await trio.to_thread.run_sync(ssl.create_default_context)
+        context = await trio.to_thread.run_sync(ssl.create_default_context)
+        # Python 3.13 turned this on. It rejects private CAs without a key usage extension, which LXD and curl accept.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        return context
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
