@@ -3,6 +3,7 @@
 It is the tests' harness kept alive: what a test starts and what a user sees first are started the same way."""
 
 import argparse
+import hashlib
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +13,7 @@ from tests.harness import lxcfs
 from tests.harness.daemons import LXD_NODE, PASSWORD, Cluster, Daemon
 
 DEFAULT = Path("/var/lib/lxd-node-demo")
-PREFIX, NETWORK = "lxdnode", "10.94.0"
+NETWORK = "10.94.0"
 _ROOT = Path(__file__).parent.parent
 
 
@@ -45,6 +46,13 @@ def _parse() -> argparse.Namespace:
     return options
 
 
+def _cluster(directory: Path, count: int) -> Cluster:
+    """Return the cluster of a demo. Its namespaces are named after `directory`, so that several demos can run."""
+    path = directory.resolve()
+    digest = hashlib.sha256(bytes(path)).hexdigest()[:8]
+    return Cluster(directory, count, "lxdnode" if path == DEFAULT.resolve() else f"lxdnode-{digest}-", NETWORK)
+
+
 def _members(directory: Path, count: int) -> list[Daemon]:
     """The members whose state is in `directory`; what was started before decides, not the option."""
     existing = len(list(directory.glob("m[0-9]*/raft")))
@@ -53,7 +61,7 @@ def _members(directory: Path, count: int) -> list[Daemon]:
         count = existing
     if count == 1:
         return [Daemon(directory / "m1")]
-    cluster = Cluster(directory, count, PREFIX, NETWORK)
+    cluster = _cluster(directory, count)
     cluster.switch.up(count)
     return cluster.members
 
@@ -75,7 +83,7 @@ def _form(members: list[Daemon]) -> None:
     if len(members) == 1:
         first.command("init", "--auto")
         return
-    cluster = Cluster(first.directory.parent, len(members), PREFIX, NETWORK)
+    cluster = _cluster(first.directory.parent, len(members))
     cluster.form(
         storage_pools=[{"name": "default", "driver": "dir"}],
         networks=[
@@ -117,11 +125,11 @@ def _explain(members: list[Daemon], directory: Path) -> None:
     subprocess.run([*show, "lxc", "list"], check=True)
     subprocess.run([*show, str(LXD_NODE), "cluster", "list"], check=True)
     option = f" --dir {directory}" if directory != DEFAULT else ""
+    if LXD_NODE.with_name("lxc").exists():
+        print(f'First:   export PATH="{LXD_NODE.parent}:$PATH"     for the lxc client')
     print(f"Go on:   LXD_DIR={first.directory} lxc exec demo1 -- sh")
-    if len(members) > 1:
-        print(
-            f"         nsenter --net=/run/netns/{PREFIX}1 lxc remote add demo {first.address}   (password: {PASSWORD})"
-        )
+    if first.host is not None:
+        print(f"         {' '.join(first.host.enter)} lxc remote add demo {first.address}   (password: {PASSWORD})")
         print(f"         LXD_DIR={members[1].directory} lxc list     the same through another member")
     print(f"Stop:    scripts/run --stop{option}")
 
@@ -136,7 +144,7 @@ def stop(directory: Path) -> None:
             if done.returncode:
                 print(f"{path.name} did not end by itself; ending what is left of it", file=sys.stderr)
         member.sweep()
-    Cluster(directory, 0, PREFIX, NETWORK).switch.down()
+    _cluster(directory, 0).switch.down()
     lxcfs.end(directory)
 
 

@@ -1,15 +1,19 @@
 """`scripts/run`, as who tries lxd-node for the first time uses it: a cluster that comes back as it was left."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.harness.daemons import Daemon
+
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
+NAMESPACES = Path("/run/netns")
 
 
 def demo(directory: Path, *options: str) -> str:
@@ -31,3 +35,19 @@ def test_a_cluster_comes_back_with_its_containers(directory: Path) -> None:
         bystander.kill()
         bystander.wait()
         demo(place, "--stop")
+
+
+def test_stop_leaves_another_demo_running(directory: Path) -> None:
+    running, other = directory / "running", directory / "other"
+    before = set(NAMESPACES.glob("lxdnode*"))
+    try:
+        output = demo(running, "--members", "2")
+        assert output.count("RUNNING") == 2
+        namespace = Path(re.findall(r"--net=(\S+)", output)[0])
+        assert namespace not in before
+        demo(other, "--stop")
+        assert namespace.exists()
+        assert Daemon(running / "m1").lxc("exec", "demo2", "hostname").stdout == b"demo2\n"
+    finally:
+        demo(running, "--stop")
+    assert not namespace.exists()

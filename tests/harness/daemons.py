@@ -289,18 +289,20 @@ class Daemon:
 def processes_of(directory: Path) -> list[int]:
     """A daemon that was started here, with its monitors and helpers. Others may have LXD_DIR in their environment, such
     as the shell of who looks at it."""
-    mark = str(directory).encode()
+    mark = f" {directory}/".encode()  # With the space, /demo is not found in /other/demo.
+    user_namespace = Path("/proc/self/ns/user").readlink()
     found = []
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit() or int(entry.name) == os.getpid():
             continue
         try:
-            if entry.stat().st_uid and f"\nNSpid:\t{entry.name}\n".encode() not in (entry / "status").read_bytes():
+            is_host_root = entry.stat().st_uid == 0 and (entry / "ns/user").readlink() == user_namespace
+            if not is_host_root and f"\nNSpid:\t{entry.name}\n".encode() not in (entry / "status").read_bytes():
                 continue  # One of a container, which may have its memory locked.
             words = (entry / "cmdline").read_bytes() + b"\0" + (entry / "environ").read_bytes()
         except OSError:
             continue
-        if f"{_MARK}={directory}".encode() in words.split(b"\0") or mark + b"/" in words.split(b"\0")[0]:
+        if f"{_MARK}={directory}".encode() in words.split(b"\0") or mark in b" " + words.split(b"\0")[0]:
             found.append(int(entry.name))
     return found
 

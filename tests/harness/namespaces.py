@@ -55,7 +55,7 @@ exec "$@"
 
 
 class Switch:
-    """A bridge in a namespace of its own, and the hosts that hang on it. `prefix` (up to 8 letters) names them all."""
+    """A bridge in a namespace of its own, and the hosts that hang on it. `prefix` names them all."""
 
     def __init__(self, prefix: str, network: str = "10.94.0") -> None:
         self._prefix = prefix
