@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.host import cgroup
 from tests.harness.namespaces import run
 
 IDS = "root:100000:1000000000\n"
@@ -38,6 +39,15 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         Path(file.name).chmod(0o644)
         for name in ("subuid", "subgid"):
             run("mount", "--bind", file.name, f"/etc/{name}")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Skip a test marked `cgroup` unless the host has its controllers, in either cgroup version."""
+    for marker in item.iter_markers("cgroup"):
+        layout = cgroup.detect()
+        for controller in marker.args:
+            if not layout.version(controller) and not (controller == "io" and layout.version("blkio")):
+                pytest.skip(f"this host has no {controller} cgroup controller")
 
 
 @pytest.fixture(scope="module")

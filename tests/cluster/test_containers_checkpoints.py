@@ -54,6 +54,7 @@ def test_processes_go_on_where_a_stop_has_stored_them(counter: Counter) -> None:
 @can
 @pytest.mark.lab
 @pytest.mark.parametrize("counter", ["unprivileged"], indirect=True)
+@pytest.mark.cgroup("memory", "pids")
 def test_processes_come_back_to_the_limits_of_today(counter: Counter) -> None:
     name = counter.url.rpartition("/")[2]
     counter.api.patch(counter.url, {"config": {"limits.memory": "300MB", "limits.processes": "90", "limits.cpu": "0"}})

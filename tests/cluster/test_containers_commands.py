@@ -323,6 +323,7 @@ def test_a_command_ends_when_nobody_is_left_at_its_terminal(
 
 
 @pytest.mark.slow
+@pytest.mark.cgroup("pids")
 def test_commands_leave_no_descriptor_behind(server: Daemon, container: str) -> None:
     assert server.process is not None
     folder = Path(f"/proc/{_daemon_pid(server)}/fd")

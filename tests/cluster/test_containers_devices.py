@@ -306,16 +306,18 @@ def test_none_hides_a_profiles_device_from_a_running_container(make: Make) -> No
     assert "eth0" in box.network()
 
 
+@pytest.mark.cgroup("io")
 def test_the_rates_of_a_disk_are_limited_from_the_start_and_in_place(make: Make) -> None:
     root = {"type": "disk", "path": "/", "pool": "default"}
     box = make(devices={"root": root | {"limits.read": "10MB", "limits.write": "20iops"}})
 
     def throttle(file: str) -> list[str]:
-        text = groups_of(box.api, box.name).read("blkio", f"blkio.throttle.{file}")
-        return [line.split()[1] for line in (text or "").splitlines()]
+        groups = groups_of(box.api, box.name)
+        if (text := groups.read("blkio", f"blkio.throttle.{file}")) is not None:
+            return [line.split()[1] for line in text.splitlines()]
+        key = {"read_bps_device": "rbps", "write_bps_device": "wbps", "write_iops_device": "wiops"}[file]
+        return re.findall(rf"{key}=(\d+)", groups.read("io", "io.max") or "")
 
-    if not Path("/sys/fs/cgroup/blkio").exists():
-        pytest.skip("this host has control groups of version 2 alone")
     assert throttle("read_bps_device") == ["10000000"] and throttle("write_iops_device") == ["20"]
     box.plug(root=root | {"limits.max": "5MB"})
     assert throttle("read_bps_device") == ["5000000"] and throttle("write_bps_device") == ["5000000"]
@@ -324,6 +326,7 @@ def test_the_rates_of_a_disk_are_limited_from_the_start_and_in_place(make: Make)
     assert throttle("read_bps_device") == []
 
 
+@pytest.mark.cgroup("memory", "pids")
 def test_what_changed_while_no_daemon_was_there_is_in_force_with_the_next(make: Make, cluster: Cluster) -> None:
     first = {"config": {"limits.processes": "80", "limits.memory": "128MiB"}}
     cluster[1].post("/1.0/profiles", {"name": "away"} | first)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from lxdnode.drivers.host.cgroup import detect
 from tests.cluster.conftest import host_of
 from tests.harness.daemons import ApiError, Daemon, within
 
@@ -31,7 +32,7 @@ def traces(server: Daemon, name: str) -> set[str]:
             continue
         if words.startswith(b"[lxc monitor]") and f"{server.directory}/containers {name}".encode() in words:
             found.add(f"process {path.parent.name}")
-    found |= {f"group {path}" for path in Path("/sys/fs/cgroup").glob(f"*/lxd-node.*.{name}.*")}
+    found |= {f"group {path}" for mount in detect().mounts() for path in mount.glob(f"lxd-node.*.{name}.*")}
     pid = server.get("/1.0")["environment"]["server_pid"]
     mounts = Path(f"/proc/{pid}/mounts").read_text().splitlines()
     found |= {f"mount {line}" for line in mounts if f"/devices/{name}/" in line}

@@ -3,11 +3,11 @@
 import os
 from collections.abc import Iterator
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 import pytest
 
+from lxdnode.drivers.host.cgroup import detect
 from tests.harness.daemons import ApiError, Cluster, Daemon
 from tests.harness.groups import limits_of
 
@@ -219,6 +219,7 @@ LIMITS = {
 
 
 @pytest.mark.parametrize("enforce", ["hard", "soft"])
+@pytest.mark.cgroup("cpu", "cpuset", "memory", "pids")
 def test_limits_are_the_same_at_once_as_from_a_start_and_go_with_their_keys(boxes: Any, enforce: str) -> None:
     box = boxes()
 
@@ -238,7 +239,7 @@ def test_limits_are_the_same_at_once_as_from_a_start_and_go_with_their_keys(boxe
 
 
 def test_a_limit_below_what_is_in_use_is_refused_with_the_reason(boxes: Any) -> None:
-    if not Path("/sys/fs/cgroup/memory").exists():
+    if detect().version("memory") != 1:
         pytest.skip("version 2 takes any limit, and ends processes")
     box = boxes()
     box.run("sh", "-c", "mount -t tmpfs none /mnt && dd if=/dev/zero of=/mnt/file bs=1M count=40")
@@ -249,6 +250,7 @@ def test_a_limit_below_what_is_in_use_is_refused_with_the_reason(boxes: Any) -> 
         box.api.patch(box.url, {"config": {"limits.memory": "20MB"}})
 
 
+@pytest.mark.cgroup("cpuset")
 def test_processors_are_shared_out_anew_when_containers_come_and_go(boxes: Any) -> None:
     if len(os.sched_getaffinity(0)) < 2:
         pytest.skip("one processor is not shared out")
@@ -302,6 +304,7 @@ def test_an_instance_type_sets_limits(boxes: Any, asked: str, limits: dict[str, 
 
 
 @pytest.mark.extension("resource_limits")
+@pytest.mark.cgroup("cpuset")
 def test_given_limits_win_over_those_of_an_instance_type_which_are_in_force(boxes: Any) -> None:
     box = boxes(instance_type="c1-m0.1", config={"limits.processes": "40", "limits.memory": "90MB"})
     assert box.config()["limits.memory"] == "90MB"

@@ -10,7 +10,9 @@ from typing import Any
 
 import pytest
 
+from lxdnode.drivers.host.cgroup import detect
 from tests.harness.daemons import ApiError, Daemon, within
+from tests.harness.groups import groups_of, limits_of
 
 
 @pytest.fixture(scope="module")
@@ -97,6 +99,7 @@ def test_the_state_shows_the_cpu_time_used(server: Daemon, name: str) -> None:
     assert second - first > 10_000_000  # ns
 
 
+@pytest.mark.cgroup("memory")
 def test_the_state_of_a_running_and_of_a_stopped_container(server: Daemon, name: str) -> None:
     create(server, name)
     stopped = server.get(f"/1.0/containers/{name}/state")
@@ -139,7 +142,10 @@ def test_a_container_stops_whose_control_group_stays(server: Daemon, name: str) 
     create(server, name)
     change(server, name, "start")
     process = subprocess.Popen(["sleep", "60"])  # A process of the host, which ends with no container.
-    (group,) = Path("/sys/fs/cgroup").glob(f"pids/lxd-node.payload.{name}.*")
+    groups = groups_of(server, name)
+    # In cgroup v2 only a leaf takes processes.
+    group = Path(groups.first_version[0] if groups.first_version else f"{groups.second_version}/host")
+    group.mkdir(exist_ok=True)
     (group / "cgroup.procs").write_text(str(process.pid))
     change(server, name, "stop", force=True)
     assert server.get(f"/1.0/containers/{name}")["status"] == "Stopped"
@@ -176,22 +182,20 @@ def test_an_ephemeral_container_goes_with_its_stop_and_survives_a_restart(server
         server.get(f"/1.0/containers/{name}")
 
 
+@pytest.mark.cgroup("memory", "pids")
 def test_limits_are_in_force_at_once_and_a_wrong_one_changes_nothing(server: Daemon, name: str) -> None:
     create(server, name, config={"limits.memory": "64MB"})
     change(server, name, "start")
     server.patch(f"/1.0/containers/{name}", {"config": {"limits.processes": "50", "limits.memory": "96MiB"}})
-    groups = list(Path("/sys/fs/cgroup").glob(f"*/lxd-node.payload.{name}.*"))
-    assert groups
-    limits = [group / "pids.max" for group in groups if (group / "pids.max").exists()]
-    assert {path.read_text().strip() for path in limits} == {"50"}
+    assert limits_of(server, name)["pids.max"] == "50"
     with pytest.raises(ApiError, match="^Invalid value: lots$"):
         server.patch(f"/1.0/containers/{name}", {"config": {"limits.memory": "lots"}})
-    memory = {"limits.memory": "4kB"}  # Less than it uses: the kernel refuses.
-    with pytest.raises(ApiError, match="^Failed to set memory"):
-        server.patch(f"/1.0/containers/{name}", {"config": memory})
+    is_v1 = detect().version("memory") == 1
+    if is_v1:  # It refuses a limit below the usage; v2 accepts that and kills processes.
+        with pytest.raises(ApiError, match="^Failed to set memory"):
+            server.patch(f"/1.0/containers/{name}", {"config": {"limits.memory": "4kB"}})
     assert server.get(f"/1.0/containers/{name}")["config"]["limits.memory"] == "96MiB"
-    sizes = [group / "memory.limit_in_bytes" for group in groups if (group / "memory.limit_in_bytes").exists()]
-    assert {path.read_text().strip() for path in sizes} <= {str(96 << 20)}
+    assert limits_of(server, name)["memory.limit_in_bytes" if is_v1 else "memory.max"] == str(96 << 20)
 
 
 def test_a_change_is_whole_or_not_at_all(server: Daemon, name: str) -> None:

@@ -83,6 +83,7 @@ def containers(server: Daemon, fingerprint: str) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("privileged", ["false", "true"])
+@pytest.mark.cgroup("cpuset", "memory")
 def test_a_container_sees_what_is_its_own(own: Lxcfs, containers: Any, privileged: str) -> None:
     box = containers(**{"security.privileged": privileged, "limits.cpu": "1"})
     within(10, "it sees its limit", lambda: box.memory() == LIMIT)
@@ -93,6 +94,7 @@ def test_a_container_sees_what_is_its_own(own: Lxcfs, containers: Any, privilege
     assert box.run("cat /sys/devices/system/cpu/online").strip() in ("0", "1")
 
 
+@pytest.mark.cgroup("memory")
 def test_lxcfs_may_die_and_come_back(server: Daemon, own: Lxcfs, containers: Any) -> None:
     """Its files are mounts inside, which give errors for ever when it has died."""
     old = containers()

@@ -179,6 +179,7 @@ def test_a_device_that_was_half_plugged_is_plugged(server: Daemon, box: Path) ->
     assert run(*host_of(server).enter, "ip", "-o", "link").count("veth") == 2
 
 
+@pytest.mark.cgroup("pids")
 def test_a_limit_that_was_not_in_force_yet_comes_into_force(server: Daemon, box: Path) -> None:
     server.patch(URL, {"config": {"limits.processes": "100"}})
     groups = groups_of(server, "c1")

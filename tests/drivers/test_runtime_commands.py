@@ -139,6 +139,7 @@ async def test_a_terminal_is_the_commands_own(runtime: RuntimeHost) -> None:
             assert await command.wait() == 7
 
 
+@pytest.mark.cgroup("memory")
 async def test_a_container_shows_what_it_uses(runtime: RuntimeHost) -> None:
     running = await runtime.start(runtime.configure())
     await runtime.run("c1", "sh", "-c", "i=0; while [ $i -lt 20000 ]; do i=$((i+1)); done")

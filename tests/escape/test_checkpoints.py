@@ -3,8 +3,10 @@
 import os
 import shutil
 import subprocess
+import sysconfig
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -211,13 +213,14 @@ def test_a_volume_is_its_own_still(volume: dict[str, str], guest: Guest, runs: C
 
 def test_a_container_gets_no_control_groups_beside_its_own(guest: Guest) -> None:
     """CRIU made some with names from its own memory, for an init that sees its groups from further below."""
-    tool = ["/usr/bin/unshare", "/lib64/ld-linux-x86-64.so.2", "/lib/x86_64-linux-gnu/libc.so.6"]
-    for file in tool:
+    libraries = Path("/usr/lib", sysconfig.get_config_var("MULTIARCH"))
+    (loader,) = libraries.glob("ld-linux*.so.[0-9]")
+    for file in ("/usr/bin/unshare", loader, libraries / "libc.so.6"):
         shutil.copy(file, guest.rootfs)
     runs = Counter(guest.server, guest.name)
     runs.start()
     own = "mount -t cgroup2 none /mnt; mkdir /mnt/own; echo 1 > /mnt/own/cgroup.procs; umount /mnt"
-    unshare = "/ld-linux-x86-64.so.2 --library-path / /unshare --cgroup sh /sbin/counter"
+    unshare = f"/{loader.name} --library-path / /unshare --cgroup sh /sbin/counter"
     assert guest.run(f"mv /sbin/init /sbin/counter; echo '{own}; exec {unshare}' > /sbin/init")[0] == 0
     assert guest.run("sed -i '1i #!/bin/sh' /sbin/init; chmod 755 /sbin/init; rm /root/count")[0] == 0
     runs.change("restart", force=True)

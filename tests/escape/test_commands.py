@@ -1,6 +1,7 @@
 """Root inside a container against the host's processes that start commands there."""
 
 import encodings
+import inspect
 import os
 import signal
 import subprocess
@@ -9,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
@@ -20,12 +22,17 @@ from tests.harness.daemons import ApiError, Daemon, UnixConnection, within
 from tests.harness.groups import forgetful, groups_of
 
 
+def python_command(module: ModuleType) -> list[str]:
+    """Return a command that runs a module from its source text: container root cannot read a clone below /root."""
+    return ["/usr/bin/python3", "-I", "-c", inspect.getsource(module)]
+
+
 def test_no_process_of_the_host_can_be_seized_before_it_is_the_command(guest: Guest) -> None:
     """It stands in the container already, and holds descriptors and memory of the host still."""
     guest.power("start")
     pid = str(guest.server.get(f"{guest.url}/state")["pid"])
     inside = ["chrt", "--fifo", "1", "nsenter", "--target", pid, "--user", "--pid", "--setuid", "0", "--setgid", "0"]
-    program = [*inside, "/usr/bin/python3", tracer.__file__, "5"]
+    program = [*inside, *python_command(tracer), "5"]
     with subprocess.Popen(program, stdout=subprocess.PIPE, text=True) as attacker:
         assert attacker.stdout is not None
         assert attacker.stdout.readline() == "ready\n"
@@ -42,8 +49,8 @@ def deaf_files(guest: Guest, *words: str, before: Callable[[], None] = lambda: N
     """Files that root inside serves, as `deaf.py` is told. `before`: what comes right before that."""
     pid = str(guest.server.get(f"{guest.url}/state")["pid"])
     before()
-    inside = ["nsenter", "--target", pid, "--user", "--setuid", "0", "--setgid", "0", "/usr/bin/python3"]
-    with subprocess.Popen([*inside, deaf.__file__, *words], stdout=subprocess.PIPE) as attacker:
+    inside = ["nsenter", "--target", pid, "--user", "--setuid", "0", "--setgid", "0"]
+    with subprocess.Popen([*inside, *python_command(deaf), *words], stdout=subprocess.PIPE) as attacker:
         try:
             assert attacker.stdout is not None
             assert attacker.stdout.readline() == b"deaf\n"
@@ -116,6 +123,7 @@ def test_a_directory_that_is_never_listed_to_its_end_holds_up_no_daemon(guest: G
         guest.server.start().wait_ready(8)
 
 
+@pytest.mark.cgroup("memory")
 def test_limits_change_while_a_control_group_is_never_listed_to_its_end(guest: Guest, fuse: None) -> None:
     """Root inside sees the directory that has the limits."""
     guest.power("start")
@@ -126,6 +134,7 @@ def test_limits_change_while_a_control_group_is_never_listed_to_its_end(guest: G
 
 
 @pytest.mark.parametrize("controller", ["freezer", "memory"])
+@pytest.mark.cgroup("memory")
 def test_nobody_looks_for_the_names_of_a_control_group_in_vain(guest: Guest, fuse: None, controller: str) -> None:
     """The daemon stood still for ever, or whoever asked for a list of containers did."""
     assert guest.server.process is not None
@@ -177,7 +186,7 @@ def test_a_command_starts_in_no_directory_that_is_closed_to_it(guest: Guest, out
 def locked(fuse: None) -> Iterator[int]:
     """The number of a process whose memory nobody can read."""
     own = ["unshare", "--user", "--map-root-user", "--mount", "--pid", "--fork", "--kill-child"]
-    with subprocess.Popen([*own, "/usr/bin/python3", deaf.__file__], stdout=subprocess.PIPE) as attacker:
+    with subprocess.Popen([*own, *python_command(deaf)], stdout=subprocess.PIPE) as attacker:
         try:
             assert attacker.stdout is not None
             assert attacker.stdout.readline() == b"deaf\n"

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from lxdnode.drivers.host.cgroup import detect
 from tests.escape.conftest import Guest
 from tests.harness.groups import limits_of
@@ -12,6 +14,7 @@ echo 1 >/mnt/lxd-node.payload.other.12345678/cgroup.procs
 """
 
 
+@pytest.mark.cgroup("pids")
 def test_limits_hold_for_all_of_a_container_whose_init_is_in_a_group_below(guest: Guest) -> None:
     """The group has a name as the host gives them, and the next daemon looks for the container's."""
     guest.power("start")
@@ -30,6 +33,7 @@ def test_no_process_of_the_host_is_in_a_group_that_root_inside_can_stop(guest: G
     assert guest.run("echo 0 >/mnt/.lxc/cgroup.freeze")[1].endswith("Permission denied\n")
 
 
+@pytest.mark.cgroup("pids")
 def test_a_container_leaves_the_host_processes(guest: Guest) -> None:
     """When there are no more, the daemon cannot even end the container."""
     most = int(Path("/proc/sys/kernel/pid_max").read_text())

@@ -50,6 +50,7 @@ def test_no_command_runs_among_the_files_of_the_host(guest: Guest, init: int, ou
     assert done.stdout == b"" and b"init" in done.stderr
 
 
+@pytest.mark.cgroup("memory")
 def test_an_init_without_its_first_thread_has_a_state(guest: Guest, init: int) -> None:
     lose_namespaces(init, signal.SIGUSR1)
     assert f"PID: {init}" in guest.server.lxc("info", guest.name).stdout.decode()

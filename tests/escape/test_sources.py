@@ -125,6 +125,7 @@ def test_another_container_does_not_wait_behind_a_link_for_its_start(
 
 
 @pytest.mark.parametrize("swap", ["", "ln -s /proc /given"])
+@pytest.mark.cgroup("io")
 def test_rates_are_those_of_the_volume_whatever_becomes_of_the_source(guest: Guest, swap: str) -> None:
     """A link had every change refused, the removal of the disk too. Without a source new rates were not set."""
     guest.power("start")
