@@ -152,6 +152,11 @@ BEYOND = (
     Extension("custom_block_volumes", "proven"),
     Extension("linux_sysctl", "proven"),
     Extension("container_nic_ipfilter", "proven"),
+    Extension("snapshot_scheduling", "proven"),
+    Extension("snapshot_schedule_aliases", "proven"),
+    Extension("instance_snapshot_never", "proven"),
+    Extension("snapshot_expiry", "proven"),
+    Extension("snapshot_expiry_creation", "proven"),
 )
 EXTENSIONS = (*LEVEL, *BEYOND)
 ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]

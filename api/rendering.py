@@ -11,7 +11,7 @@ import trio
 
 from lxdnode.api.types.backups import Backup
 from lxdnode.api.types.containers import Container, Snapshot
-from lxdnode.node.calendar import moment
+from lxdnode.node.calendar import FIRST, moment
 from lxdnode.node.containers.records import CONTAINERS, ERROR, STATUS, STATUS_CODES, Expanded, Status, expand
 from lxdnode.node.containers.records import Backup as BackupRecord
 from lxdnode.node.containers.records import Snapshot as SnapshotRecord
@@ -119,6 +119,7 @@ def show_snapshot(view: View, id: str, snapshot: SnapshotRecord) -> Snapshot:
         created_at=moment(snapshot.created_at),
         devices=snapshot.devices,
         ephemeral=snapshot.ephemeral,
+        expires_at=moment(snapshot.expires_at or FIRST),
         expanded_config=was.config,
         expanded_devices=was.devices,
         last_used_at=moment(snapshot.last_used_at),

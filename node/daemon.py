@@ -302,6 +302,7 @@ def _host_followers(parts: Parts) -> tuple[Follower, ...]:
         parts.updates.keep,
         parts.storage.tend,
         parts.storage.volumes.snapshots.expire,
+        parts.containers.scheduler.run,
         parts.storage.streams.bases.expire,
         parts.networks.tend,
         parts.networks.follow_hosts,

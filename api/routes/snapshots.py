@@ -6,16 +6,18 @@ from quart.wrappers import Response
 
 from lxdnode.api.rendering import show_snapshot
 from lxdnode.api.request import INSTANCES, Call
-from lxdnode.api.responses import sync
+from lxdnode.api.responses import etag_of, sync
 from lxdnode.api.route import route
 from lxdnode.api.routes.containers import begin, find_here
 from lxdnode.api.routes.migrations import send_container
-from lxdnode.api.types.containers import Snapshot, SnapshotPost, SnapshotsPost
+from lxdnode.api.types.containers import Snapshot, SnapshotPost, SnapshotPut, SnapshotsPost
+from lxdnode.node.calendar import expiry_seconds
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import Invalid
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.storage.snapshot_rules import check_name
+from lxdnode.node.store.documents import Draft
 
 _PATH = "/1.0/containers/<name>/snapshots"
 
@@ -39,9 +41,10 @@ async def create_snapshot(call: Call) -> Response:
     if body.name:
         check_name(body.name)
     parts, author = call.parts, call.caller.author
+    expires_at = None if body.expires_at is None else expiry_seconds(body.expires_at)
 
     async def create(operation: Operation) -> None:
-        name = await parts.containers.snapshots.create(here.id, body.name, body.stateful, author)
+        name = await parts.containers.snapshots.create(here.id, body.name, body.stateful, author, expires_at)
         made = f"{INSTANCES}/{quote(here.name)}/snapshots/{quote(name, safe='')}"
         operation.update(resources={**(operation.resources or {}), "instances_snapshots": [made]})
 
@@ -50,11 +53,41 @@ async def create_snapshot(call: Call) -> Response:
 
 @route("GET", f"{_PATH}/<snapshot>", answer=Snapshot)
 async def read_snapshot(call: Call) -> Response:
-    """One snapshot; LXD gives it no ETag."""
+    """One snapshot, with its ETag."""
     view = await call.view()
     id = rules.find(view, call.arguments["name"])
     _, snapshot = snapshot_rules.find(view, id, call.arguments["snapshot"])
-    return sync(show_snapshot(view, id, snapshot))
+    return sync(show_snapshot(view, id, snapshot), etag=etag_of([snapshot.expires_at]))
+
+
+@route("PUT", f"{_PATH}/<snapshot>", extension="snapshot_expiry", body=SnapshotPut)
+async def replace_snapshot(call: Call) -> Response:
+    """Set a snapshot's expiry date. Without one, it never expires."""
+    return await _set_expiry(call, keep_if_absent=False)
+
+
+@route("PATCH", f"{_PATH}/<snapshot>", extension="snapshot_expiry", body=SnapshotPut)
+async def patch_snapshot(call: Call) -> Response:
+    """Set a snapshot's expiry date, if the request has one."""
+    return await _set_expiry(call, keep_if_absent=True)
+
+
+async def _set_expiry(call: Call, *, keep_if_absent: bool) -> Response:
+    """Commit the change on this member, whichever holds the container. LXD's clients expect an operation for it."""
+    body, name = await call.json(SnapshotPut), call.arguments["name"]
+
+    def change(draft: Draft) -> None:
+        container = rules.find(draft, name)
+        id, snapshot = snapshot_rules.find(draft, container, call.arguments["snapshot"])
+        call.match(etag_of([snapshot.expires_at]))
+        if body.expires_at or not keep_if_absent:
+            snapshot_rules.set_expiry(draft, container, id, expiry_seconds(body.expires_at) if body.expires_at else 0.0)
+
+    async def already_done(_operation: Operation) -> None:
+        pass
+
+    await call.transact(change)
+    return begin(call, "Updating snapshot", name, already_done)
 
 
 @route("POST", f"{_PATH}/<snapshot>", body=SnapshotPost)

@@ -1,7 +1,6 @@
 """/1.0/storage-pools/POOL/volumes/TYPE/NAME/snapshots, as LXD 5.0 has them."""
 
 from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime
 from functools import partial
 
 from quart.wrappers import Response
@@ -12,7 +11,7 @@ from lxdnode.api.responses import empty, etag_of, operation, sync
 from lxdnode.api.route import route
 from lxdnode.api.routes.volumes import find, locate, url
 from lxdnode.api.types.storage import VolumeSnapshot, VolumeSnapshotPut, VolumeSnapshotsPost
-from lxdnode.node.calendar import FIRST, moment
+from lxdnode.node.calendar import FIRST, expiry_seconds, moment
 from lxdnode.node.containers.records import CONTAINERS
 from lxdnode.node.containers.snapshots import rules as container_rules
 from lxdnode.node.errors import Invalid, NotFound
@@ -44,7 +43,7 @@ async def create_volume_snapshot(call: Call) -> Response:
     member, id = _custom(call, view)
     if body.name:
         snapshot_rules.check_free(view, id, body.name)
-    expires_at = None if body.expires_at is None else _seconds(body.expires_at)
+    expires_at = None if body.expires_at is None else expiry_seconds(body.expires_at)
     create = partial(call.parts.storage.volumes.snapshots.create, id, body.name, expires_at)
     return _operation(call, member, "Creating", create)
 
@@ -98,7 +97,7 @@ async def _change(call: Call, body: VolumeSnapshotPut) -> Response:
         id, old = snapshot_rules.find(draft, volume, call.arguments["snapshot"])
         call.match(_etag(old))
         description = old.description if body.description is None else body.description
-        expires_at = old.expires_at if body.expires_at is None else _seconds(body.expires_at)
+        expires_at = old.expires_at if body.expires_at is None else expiry_seconds(body.expires_at)
         snapshot_rules.change(draft, volume, [id], description=description, expires_at=expires_at)
 
     await call.transact(change)
@@ -131,7 +130,13 @@ def _all(call: Call, view: View) -> list[Record]:
     if volume.kind != "container":
         return list(snapshot_rules.all_of(view, locate(call, view)[1]).values())
     return [
-        Record(name=one.name, description=one.volume_description, config=one.volume or {}, created_at=one.created_at)
+        Record(
+            name=one.name,
+            description=one.volume_description,
+            config=one.volume or {},
+            created_at=one.created_at,
+            expires_at=one.expires_at,
+        )
         for _id, one in container_rules.all_of(view, view.named(CONTAINERS, volume.name)[0])
     ]
 
@@ -139,11 +144,6 @@ def _all(call: Call, view: View) -> list[Record]:
 def _render(name: str, snapshot: Record, content_type: str) -> VolumeSnapshot:
     created_at, expires_at = moment(snapshot.created_at), moment(snapshot.expires_at or FIRST)
     return VolumeSnapshot(snapshot.description, expires_at, name, snapshot.config, created_at, content_type)
-
-
-def _seconds(expires_at: datetime) -> float:
-    """0 for LXD's "never", the year 1."""
-    return max(expires_at.replace(tzinfo=expires_at.tzinfo or UTC).timestamp(), 0.0)
 
 
 def _etag(snapshot: Record) -> str:

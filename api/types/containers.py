@@ -139,10 +139,17 @@ class Container(msgspec.Struct):
 
 
 class SnapshotsPost(msgspec.Struct):
-    """POST snapshots. `name` "": the server makes one up."""
+    """POST snapshots. `name` "": the server makes one up. `expires_at` absent: as `snapshots.expiry` says."""
 
     name: str = ""
     stateful: bool = False
+    expires_at: datetime | None = None
+
+
+class SnapshotPut(msgspec.Struct):
+    """PUT or PATCH of a snapshot. Only the expiry date can change; the year 1 means never."""
+
+    expires_at: datetime | None = None
 
 
 class SnapshotPost(msgspec.Struct):
@@ -162,6 +169,7 @@ class Snapshot(msgspec.Struct):
     created_at: datetime
     devices: Devices
     ephemeral: bool
+    expires_at: datetime
     expanded_config: dict[str, str]
     expanded_devices: Devices
     last_used_at: datetime

@@ -52,7 +52,14 @@ def expiry(value: str, start: datetime) -> datetime:
         return datetime.max.replace(tzinfo=UTC)
 
 
-def _expiry(value: str) -> None:
+def expiry_time(value: str, start: datetime) -> float:
+    """Return the Unix time at which a snapshot taken at `start` expires under `snapshots.expiry`; 0 for never."""
+    end = expiry(value, start)
+    return end.timestamp() if end > start else 0.0
+
+
+def check_expiry(value: str) -> None:
+    """Raise ValueError unless `expiry` accepts a value."""
     expiry(value, datetime.now(UTC))
 
 
@@ -93,7 +100,7 @@ POOL = Table(
             extension="storage_block_filesystem_btrfs", doc="File system of new volumes."),
         Key("volume.block.mount_options", default="discard", live=True, doc="Mount options of new volumes."),
         Key("volume.size", size, default="10GB", live=True, doc="Size of new volumes."),
-        Key("volume.snapshots.expiry", _expiry, live=True, doc="`snapshots.expiry` of new custom volumes."),
+        Key("volume.snapshots.expiry", check_expiry, live=True, doc="`snapshots.expiry` of new custom volumes."),
         Key("volume.zfs.remove_snapshots", boolean, live=True, doc="A restore may remove newer snapshots."),
         Key("volume.zfs.use_refquota", boolean, live=True, doc="Quotas leave snapshots out."),
         Key("zfs.clone_copy", boolean, default="true", live=True, extension="storage_zfs_clone_copy",
@@ -110,7 +117,13 @@ VOLUME = Table(
         Key("block.filesystem", _FILESYSTEM, extension="storage_block_filesystem_btrfs", doc="File system."),
         Key("block.mount_options", live=True, doc="Mount options, at the next mount."),
         Key(SHIFTED, boolean, live=True, extension="storage_shifted", doc="Containers of any id maps can share it."),
-        Key("snapshots.expiry", _expiry, live=True, extension="custom_volume_snapshot_expiry", doc="Such as 1d 12H."),
+        Key(
+            "snapshots.expiry",
+            check_expiry,
+            live=True,
+            extension="custom_volume_snapshot_expiry",
+            doc="Such as 1d 12H.",
+        ),
         Key("zfs.remove_snapshots", boolean, live=True, doc="A restore may remove newer snapshots."),
         Key("zfs.use_refquota", boolean, live=True, doc="The quota leaves snapshots out."),
         Key(LAST_MAP, id_map, doc="The map that the files are shifted by on the disk, as JSON."),

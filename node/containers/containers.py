@@ -17,6 +17,7 @@ from lxdnode.node.containers.moves.moves import Moves
 from lxdnode.node.containers.profile_changes import ProfileChanges
 from lxdnode.node.containers.records import CONTAINERS, expand
 from lxdnode.node.containers.running.runner import Handler
+from lxdnode.node.containers.snapshots.scheduler import Scheduler
 from lxdnode.node.containers.snapshots.snapshots import Snapshots
 from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError
@@ -39,6 +40,8 @@ class Containers(Lifecycle):
         self._changes = ContainerChanges(node, storage, self)
         self.profile_changes = ProfileChanges(node, self.runner, self.data)
         self.snapshots = Snapshots(node, storage, self)
+        self.scheduler = Scheduler(node, self.snapshots, self.runner.look_after)
+        self.runner.before_start = self.scheduler.before_start
         self.backups = Backups(node, storage, self.runner)
         self.moves = Moves(node, storage, self)
         self.migrations = Migrations(node, storage, self)

@@ -33,7 +33,10 @@ from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
 
 logger = structlog.get_logger(__name__)
-_COPYING = {"snapshot", "copy", "backup", "migrate", "publish"}
+SCHEDULED = "scheduled snapshot"
+"""The scheduler's work. No client can foresee it, so other operations wait for it instead of failing at once."""
+_SCHEDULED_PATIENCE = 30.0
+_COPYING = {"snapshot", "copy", "backup", "migrate", "publish", SCHEDULED}
 """Work that reads the files of a container, which may run meanwhile."""
 _WAITING = {"update", "delete a snapshot", "rename a snapshot"}
 """Other work that waits for a quorum which has gone, while a container runs."""
@@ -385,6 +388,10 @@ class Lifecycle:
     @asynccontextmanager
     async def exclusive(self, id: str, what: str) -> AsyncIterator[None]:
         """Holds a container for the block. One action at a time: another one is refused, not queued."""
+        with trio.move_on_after(_SCHEDULED_PATIENCE):
+            while self._node.locks.holder(id) == SCHEDULED:
+                async with self._node.locks.hold(id, what):
+                    pass
         if (holder := self._node.locks.holder(id)) is not None:
             raise NodeError(f"Container is busy running a {holder} operation")
         if self._get(id).container.phase == "moving":

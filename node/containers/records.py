@@ -53,17 +53,26 @@ class Allocation(Record, frozen=True):
     addresses: dict[str, str] = {}
 
 
+class ScheduleCursor(Record, frozen=True):
+    """The active `snapshots.schedule` of a container, and the Unix time up to which its snapshots have been taken."""
+
+    schedule: str = ""
+    done_until: float = 0.0
+
+
 class Status(Record, frozen=True):
     """`(status, "", ID)`: written by every transition, so that those never conflict with edits.
 
     `volatile`: the `volatile.*` keys. `last_used_at`: Unix time of the last start, 0 = never. `stateful`: the state of
-    its processes lies beside its files; it is stopped. `allocations`: by device name, see `allocations.py`."""
+    its processes lies beside its files; it is stopped. `allocations`: by device name, see `allocations.py`.
+    `schedule`: None while no snapshot schedule is active."""
 
     state: str = STOPPED
     volatile: dict[str, str] = {}
     last_used_at: float = 0.0
     stateful: bool = False
     allocations: dict[str, Allocation] = {}
+    schedule: ScheduleCursor | None = None
 
 
 class Snapshot(Record, frozen=True):
@@ -72,7 +81,7 @@ class Snapshot(Record, frozen=True):
     `name`: the part after the slash. `config`: the local one with `volatile.*`. `profiles`: ids; one that was deleted
     since counts no more (it is no use that would keep the profile). Times are Unix seconds. `stateful`: the state of
     the processes lies beside the files. `volume` and `volume_description`: as those of the container; None in snapshots
-    that were made before these were kept."""
+    that were made before these were kept. `expires_at`: 0 for never."""
 
     name: str
     phase: Phase = "created"
@@ -87,6 +96,7 @@ class Snapshot(Record, frozen=True):
     stateful: bool = False
     volume: dict[str, str] | None = None
     volume_description: str = ""
+    expires_at: float = 0.0
 
 
 class Backup(Record, frozen=True):

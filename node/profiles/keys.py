@@ -23,6 +23,8 @@ from lxdnode.drivers.config import (
 )
 from lxdnode.drivers.host.idmap import parse_raw
 from lxdnode.drivers.runtime import seccomp
+from lxdnode.drivers.storage.keys import check_expiry
+from lxdnode.node.profiles.snapshot_keys import DEFAULT_PATTERN, check_pattern, check_schedule
 
 UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
 """The variable of the daemon's environment that, as `true`, has every container keep a user namespace."""
@@ -113,6 +115,10 @@ CONTAINER_KEYS = Table(
         Key("security.syscalls.blacklist_compat", boolean, "false", extension="container_syscall_filtering"),
         Key("security.syscalls.blacklist_default", boolean, "true", extension="container_syscall_filtering"),
         Key("security.syscalls.whitelist", extension="container_syscall_filtering"),
+        Key("snapshots.expiry", check_expiry, live=True, extension="snapshot_expiry", doc="Such as `1d 12H`"),
+        Key("snapshots.pattern", check_pattern, DEFAULT_PATTERN, live=True, extension="snapshot_scheduling"),
+        Key("snapshots.schedule", check_schedule, live=True, extension="snapshot_scheduling", doc="Cron or aliases"),
+        Key("snapshots.schedule.stopped", boolean, "false", live=True, extension="snapshot_scheduling"),
         Key("user.*", live=True, doc="Free text, readable inside through /dev/lxd"),
         Key("volatile.apply_quota", size, doc="A root disk size that waits for the next start"),
         Key("volatile.apply_template", doc="The template trigger of the next start"),

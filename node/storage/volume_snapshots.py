@@ -249,8 +249,7 @@ def _note_restored(draft: Draft, id: str, restore: Restore, disk: int) -> None:
 def _snapshot_of(volume: Volume, name: str, expires_at: float | None) -> VolumeSnapshot:
     now = datetime.now(UTC)
     if expires_at is None:
-        end = keys.expiry(volume.config.get("snapshots.expiry", ""), now)
-        expires_at = end.timestamp() if end > now else 0.0
+        expires_at = keys.expiry_time(volume.config.get("snapshots.expiry", ""), now)
     return VolumeSnapshot(
         name=name,
         description=volume.description,

@@ -60,6 +60,7 @@ def test_a_snapshot_is_what_the_container_was(server: Daemon, name: str) -> None
     assert server.get(f"/1.0/containers/{name}/snapshots?recursion=1") == [shown]
     assert shown.pop("name") == f"{name}/before"
     assert shown.pop("created_at") > was["created_at"]
+    assert shown.pop("expires_at") == "0001-01-01T00:00:00Z"
     assert shown == {key: was[key] for key in shown}
     assert set(shown) == {
         *("architecture", "config", "devices", "ephemeral", "profiles", "stateful", "last_used_at"),
@@ -151,7 +152,7 @@ def test_what_is_wrong_is_refused_with_lxds_words(server: Daemon, name: str) -> 
         ("POST", f"{here}/snapshots/nobody", {"name": "x"}, "Snapshot 'nobody' not found"),
         ("DELETE", f"{here}/snapshots/nobody", None, "Snapshot 'nobody' not found"),
         ("GET", f"{here}/snapshots/nobody", None, "Snapshot 'nobody' not found"),
-        ("PUT", f"{here}/snapshots/before", {}, "not implemented"),
+        ("PUT", f"{here}/snapshots/nobody", {}, "Snapshot 'nobody' not found"),
         ("PUT", here, {"restore": "nobody"}, f"snapshot {name}/nobody does not exist"),
         (
             *("PUT", here, {"restore": "before", "stateful": True}),

@@ -83,6 +83,7 @@ def rights(outside: Outside) -> Iterator[tuple[dict[str, Any], str]]:
     for policy in ({"blacklist_default": "false"}, {"whitelist": "ioctl\nread"}, *_NEW_SYSCALL_KEYS):  # test_limits.py
         [(key, value)] = policy.items()
         yield {"config": {f"security.syscalls.{key}": value}}, f"security.syscalls.{key}"
+    yield {"config": {"snapshots.schedule": "@daily, * * * * *"}}, "snapshots.schedule"
     yield {"config": {"security.syscalls.blacklist": "close_range errno 0"}}, "security.syscalls.blacklist"
     disk = {"type": "disk", "path": "/host", "source": str(outside.path)}
     yield {"devices": {"data": disk}}, rf"device data \(disk {outside.path}\)"
@@ -278,7 +279,7 @@ def test_an_id_map_that_no_kernel_takes_changes_no_owners(server: Daemon, files:
 def test_a_time_that_no_calendar_has_hides_no_containers(server: Daemon, files: bytes, time: str) -> None:
     """Nobody could list them any more, nor delete this one with `lxc`."""
     times = {"created_at": time, "last_used_at": time}
-    server.ask("POST", URL, forged(files, "timeless", times, {"name": "s1", **times}), HEADERS)
+    server.ask("POST", URL, forged(files, "timeless", times, {"name": "s1", "expires_at": time, **times}), HEADERS)
     try:
         assert "timeless" in server.lxc("list").stdout.decode()
         assert server.get(f"{URL}/timeless/snapshots?recursion=1")[0]["name"] == "timeless/s1"

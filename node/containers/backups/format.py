@@ -12,7 +12,7 @@ import yaml
 
 from lxdnode.drivers.config import is_true
 from lxdnode.drivers.images.metadata import load_plain
-from lxdnode.node.calendar import moment
+from lxdnode.node.calendar import FIRST, moment
 from lxdnode.node.containers.records import Devices, Expanded, Snapshot
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import Invalid
@@ -37,6 +37,7 @@ class Saved(msgspec.Struct):
     created_at: datetime = datetime(1970, 1, 1, tzinfo=UTC)
     last_used_at: datetime = datetime(1970, 1, 1, tzinfo=UTC)
     stateful: bool = False
+    expires_at: datetime = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def saved(found: Expanded) -> Saved:
@@ -171,7 +172,8 @@ def _container(found: Expanded, location: str) -> dict[str, Any]:
 
 
 def _snapshot(view: View, container: str, snapshot: Snapshot) -> dict[str, Any]:
-    return {"name": snapshot.name, **_fields(snapshot_rules.as_container(view, container, snapshot))}
+    fields = _fields(snapshot_rules.as_container(view, container, snapshot))
+    return {"name": snapshot.name, "expires_at": _time(snapshot.expires_at or FIRST), **fields}
 
 
 def _pool(pool: Pool) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from lxdnode.node.containers.records import Devices, Expanded
 from lxdnode.node.errors import NodeError
 from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.profiles.records import PROFILES
+from lxdnode.node.profiles.snapshot_keys import most_per_hour
 from lxdnode.node.store.documents import View
 
 _KEYS = (
@@ -40,6 +41,8 @@ _LONGEST = 3600
 """Seconds for which a container may keep the others from starting after a reboot, or the host from ending."""
 _PROCESSES, _IDS = "limits.processes", "security.idmap.size"
 _SUBNETS = ("maas.subnet.ipv4", "maas.subnet.ipv6")
+_SCHEDULE, _MOST_PER_HOUR = "snapshots.schedule", 4
+"""Snapshots take disk space beyond the container's quota, and room in the cluster database."""
 _MOST_DEVICES = 64
 """A bridge has 1023 ports for all containers, and the daemon answers nobody while it names thousands of nics."""
 _STREAMS = "streams of ZFS (the kernel believes what they say)"
@@ -57,6 +60,7 @@ def granted(config: Mapping[str, str], devices: Devices, bridges: Bridges) -> li
     keys += [key for key in _WAITS if _is_more(config.get(key, ""), _LONGEST)]
     keys += [_PROCESSES] if _is_more(config.get(_PROCESSES, ""), usual_processes()) else []
     keys += [_IDS] if _is_more(config.get(_IDS, ""), SMALLEST_RANGE) else []
+    keys += [_SCHEDULE] if most_per_hour(config.get(_SCHEDULE, "")) > _MOST_PER_HOUR else []
     keys += [f"{len(devices)} devices"] if len(devices) > _MOST_DEVICES else []
     return keys + [_describe(name, one) for name, one in sorted(devices.items()) if not _is_harmless(one, bridges)]
 

@@ -16,6 +16,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.storage import archive
 from lxdnode.drivers.storage.zfs.driver import Zfs
+from lxdnode.node.calendar import expiry_seconds
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.backups import format as backup_format
 from lxdnode.node.containers.backups import rights, signing
@@ -232,4 +233,5 @@ def snapshot(view: View, saved: Saved) -> Snapshot:
         profiles=[id for id in ids if id is not None],
         created_at=saved.created_at.timestamp(),
         last_used_at=saved.last_used_at.timestamp(),
+        expires_at=expiry_seconds(saved.expires_at),
     )

@@ -232,4 +232,5 @@ def _message(view: View, id: str, snapshot: Snapshot) -> messages.Snapshot:
         created_at=int(snapshot.created_at),
         stateful=snapshot.stateful,
         last_used_at=int(snapshot.last_used_at),
+        expires_at=int(snapshot.expires_at),
     )

@@ -143,6 +143,7 @@ def _record(view: View, sent: messages.Snapshot, stored: bool) -> Snapshot:
         profiles=[id for id in ids if id is not None],
         created_at=_time(sent.created_at),
         last_used_at=_time(sent.last_used_at),
+        expires_at=_time(sent.expires_at),
         stateful=stored and sent.stateful,
     )
 

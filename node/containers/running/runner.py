@@ -70,6 +70,8 @@ class Runner(LiveContainers):
         """Of liblxc, once this runs."""
         self._plugging: Plugging
         self._serve_guest: Handler
+        self.before_start: Callable[[Expanded], Awaitable[None]] | None = None
+        """Takes the `@startup` snapshot. Set by the scheduler's owner, since snapshots are built on top of this."""
         self.reports = Reports(node, self.state)
         self.addresses = AddressGuard(node, networks, self.reports, self._live)
         networks.held_addresses = self.addresses.held
@@ -132,6 +134,8 @@ class Runner(LiveContainers):
         await self._gather(found)
         paths, rootfs = self.paths(found.name), self.rootfs(found)
         idmapped, disk_map = await self.owners.prepare(found, rootfs)
+        if self.before_start and event and not stateful:  # Not on a reboot, which a guest can repeat without end.
+            await self.before_start(found)
         if not stateful:
             await trio.to_thread.run_sync(starting.apply_templates, self.reports.as_reported(id), rootfs, disk_map)
         chosen = self._resources.balance({id: found.config.get("limits.cpu", "")})

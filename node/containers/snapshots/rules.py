@@ -25,7 +25,7 @@ from lxdnode.node.containers.records import (
 from lxdnode.node.containers.volatile import split
 from lxdnode.node.errors import AlreadyExists, NodeError, NotFound
 from lxdnode.node.profiles.records import PROFILES
-from lxdnode.node.storage.snapshot_rules import check_name, name_after
+from lxdnode.node.storage.snapshot_rules import check_name
 from lxdnode.node.store.documents import Draft, View, in_pieces
 
 KIND = "snapshot"
@@ -87,12 +87,9 @@ def as_container(view: View, container: str, snapshot: Snapshot) -> Expanded:
     return Expanded(container, was, status, snapshot.config, [profile.name for profile in profiles], *expanded)
 
 
-def next_name(view: View, container: str) -> str:
-    """`snapN` with the number after the highest in use."""
-    return name_after(snapshot.name for _, snapshot in view.all(SNAPSHOTS, container))
-
-
-def reserve(draft: Draft, container: str, id: str, name: str, *, stateful: bool = False) -> None:
+def reserve(
+    draft: Draft, container: str, id: str, name: str, *, stateful: bool = False, expires_at: float = 0.0
+) -> None:
     """Writes a pending snapshot of what a container is now. NodeError when the name is taken."""
     check_name(name)
     owner, status = _owner(draft, container), draft.get(STATUS, container) or Status()
@@ -110,6 +107,7 @@ def reserve(draft: Draft, container: str, id: str, name: str, *, stateful: bool 
         stateful=stateful,
         volume=owner.volume,
         volume_description=owner.volume_description,
+        expires_at=expires_at,
     )
     _put_new(draft, container, id, owner.name, snapshot)
 
@@ -169,6 +167,13 @@ def rename(draft: Draft, container: str, id: str, new: str) -> None:
     draft.name(KIND, new_name, id)
     draft.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, name=new), container)
     draft.event("container-snapshot-renamed", url(old_name), new_name=new_name, snapshot_name=old_name)
+
+
+def set_expiry(draft: Draft, container: str, id: str, expires_at: float) -> None:
+    """Set the Unix time at which a snapshot is deleted; 0 for never."""
+    snapshot = get(draft, container, id)
+    if snapshot.expires_at != expires_at:
+        draft.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, expires_at=expires_at), container)
 
 
 def check_free(view: View, full: str) -> None:

@@ -4,19 +4,23 @@ Owns the order of document and volume, and what a daemon that died left half don
 processes (`checkpoints.py` does)."""
 
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from datetime import datetime
 from functools import partial
 
 import msgspec
 import structlog
+import trio
 
 from lxdnode.drivers.config import is_true
+from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import rules
 from lxdnode.node.containers.intents import SNAPSHOTS, SnapshotWork, check_owners
-from lxdnode.node.containers.lifecycle import Lifecycle
+from lxdnode.node.containers.lifecycle import SCHEDULED, Lifecycle
 from lxdnode.node.containers.records import CONTAINERS, STOPPED, Container, expand
+from lxdnode.node.containers.records import SNAPSHOTS as SNAPSHOT_RECORDS
 from lxdnode.node.containers.running.live import Live
 from lxdnode.node.containers.snapshots import checkpoints
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
@@ -24,6 +28,7 @@ from lxdnode.node.containers.snapshots.pauses import pause
 from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.node import Node
+from lxdnode.node.profiles.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
 
@@ -41,21 +46,50 @@ class Snapshots:
         self._volumes = storage.snapshots
         self._containers = containers
 
-    async def create(self, container: str, name: str, stateful: bool, author: str) -> str:
-        """Makes a snapshot of a container, running or not, and returns its name; "" is the next free one `snapN`."""
+    async def create(
+        self, container: str, name: str, stateful: bool, author: str, expires_at: float | None = None
+    ) -> str:
+        """Create a snapshot of a running or stopped container and return its name.
+
+        Args:
+            name: "" to follow `snapshots.pattern`.
+            expires_at: A Unix time, 0 for never, or None to follow `snapshots.expiry`.
+        """
         await self._node.until_ready()
         if stateful:
             self._check_state(container)
+        async with self._node.locks.hold(container, "snapshot"):
+            return await self.create_locked(container, name, stateful, author, expires_at)
+
+    async def create_locked(
+        self,
+        container: str,
+        name: str,
+        stateful: bool,
+        author: str,
+        expires_at: float | None = None,
+        on_confirm: Callable[[Draft], None] = lambda draft: None,
+    ) -> str:
+        """Like `create`, for a caller that holds the container's lock.
+
+        Args:
+            on_confirm: Runs in the transaction that confirms the snapshot. If it raises, the snapshot is deleted.
+        """
         id = str(uuid.uuid4())
-        async with self._node.locks.hold(container, "snapshot"), Undo() as undo:
+        name, expiry = await self._name_and_expiry(container, name, expires_at)
+
+        def confirm(draft: Draft) -> None:
+            snapshot_rules.confirm(draft, container, id)
+            on_confirm(draft)
+
+        async with Undo() as undo:
             check_owners(self._node.notes, container)
-            name = name or snapshot_rules.next_name(self._node.store.view(), container)
             owner = self._owner(container)
             self._node.store.rehearse(lambda draft: snapshot_rules.reserve(draft, container, id, name))
             await self._volumes.check_free(owner.pool, owner.name, name)
             request = f"snapshot {owner.name}/{name}"
             await self._node.store.transact(
-                lambda draft: snapshot_rules.reserve(draft, container, id, name, stateful=stateful),
+                lambda draft: snapshot_rules.reserve(draft, container, id, name, stateful=stateful, expires_at=expiry),
                 author=author,
                 request=request,
                 waits=True,
@@ -65,11 +99,22 @@ class Snapshots:
             async with self._with_state(container, stateful):
                 still = None if stateful else pause(self._containers.runner.live(container))
                 await self._volumes.create(owner.pool, owner.name, name, still)
-            await self._node.store.transact(
-                lambda draft: snapshot_rules.confirm(draft, container, id), author=author, request=request, undo=undo
-            )
+            await self._node.store.transact(confirm, author=author, request=request, undo=undo)
         await self._node.bookmark.move()  # Older documents would have it removed after a recovery.
         return name
+
+    async def _name_and_expiry(self, container: str, name: str, expires_at: float | None) -> tuple[str, float]:
+        """Fill in what a request for a snapshot has left to the container's configuration."""
+        view, now = self._node.store.view(), datetime.now(local_zone())
+        config = expand(view, container).config
+        try:
+            if not name:
+                existing = {snapshot.name for _, snapshot in view.all(SNAPSHOT_RECORDS, container)}
+                pattern = config.get("snapshots.pattern") or DEFAULT_PATTERN
+                name = await trio.to_thread.run_sync(snapshot_name, pattern, now, existing)
+            return name, expiry_time(config.get("snapshots.expiry", ""), now) if expires_at is None else expires_at
+        except ValueError as error:
+            raise NodeError(str(error)) from None
 
     def _check_state(self, container: str) -> Live:
         live = self._containers.runner.live(container)
@@ -107,12 +152,21 @@ class Snapshots:
             )
         self._forget_intent(id)
 
-    async def delete(self, container: str, name: str, author: str) -> None:
-        """Removes a snapshot."""
-        async with self._node.locks.hold(container, "delete a snapshot"):
+    async def delete(self, container: str, name: str, author: str, expired_by: float | None = None) -> None:
+        """Delete a snapshot. With `expired_by`, a Unix time, only if it has expired by then."""
+
+        def condemn(draft: Draft, id: str) -> None:
+            # Checked in the transaction: another member may have postponed the expiry, or taken the container.
+            if expired_by is not None:
+                is_own = expand(draft, container).container.member == self._node.member
+                if not is_own or not 0 < snapshot_rules.get(draft, container, id).expires_at <= expired_by:
+                    raise NodeError(f'Snapshot "{name}" was not deleted: its expiry date or its member has changed')
+            snapshot_rules.condemn(draft, container, id)
+
+        async with self._node.locks.hold(container, "delete a snapshot" if expired_by is None else SCHEDULED):
             owner, id = self._owner(container), self._find(container, name)
             await self._node.store.transact(
-                lambda draft: snapshot_rules.condemn(draft, container, id),
+                partial(condemn, id=id),
                 author=author,
                 request=f"delete snapshot {owner.name}/{name}",
                 waits=True,

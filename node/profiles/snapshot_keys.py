@@ -1,0 +1,131 @@
+"""Parse and evaluate `snapshots.schedule` and `snapshots.pattern`."""
+
+import re
+import time
+import zlib
+from collections.abc import Collection
+from datetime import UTC, datetime, tzinfo
+from functools import cache, lru_cache
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSim, CronSimError
+
+from lxdnode.drivers.images.templating.tags import parse, render
+from lxdnode.drivers.images.templating.values import TemplateError
+
+DEFAULT_PATTERN = "snap%d"
+_STARTUP, _NEVER = "@startup", "@never"
+_ALIASES = {
+    "@hourly": "{minute} * * * *",
+    "@daily": "{minute} {hour} * * *",
+    "@midnight": "{minute} 0 * * *",
+    "@weekly": "{minute} {hour} * * 0",
+    "@monthly": "{minute} {hour} 1 * *",
+    "@annually": "{minute} {hour} 1 1 *",
+    "@yearly": "{minute} {hour} 1 1 *",
+}
+"""As in LXD, each container has its own fixed minute and hour, so that a host does not take all snapshots at once."""
+_MAX_LENGTH = 500
+"""Of either value. Both are parsed in the event loop, and can come from an untrusted backup."""
+_RENDER_SECONDS = 1.0
+
+
+def _entries(schedule: str) -> list[str]:
+    """Split a list of schedules. A comma without a space belongs to a cron field, as in `0 6,18 * * *`."""
+    return [entry.strip() for entry in re.split(r",(?=\s|@)", schedule.lower())] if schedule else []
+
+
+def _expressions(schedule: str, seed: str) -> list[str]:
+    hour, minute = divmod(zlib.crc32(seed.encode()) % (24 * 60), 60)
+    timed = (entry for entry in _entries(schedule) if entry not in (_STARTUP, _NEVER))
+    return [
+        _ALIASES[one].format(minute=minute, hour=hour) if one in _ALIASES else one.replace("?", "*") for one in timed
+    ]
+
+
+def check_schedule(schedule: str) -> None:
+    """Raise ValueError unless a value is a list of five-field cron expressions and aliases."""
+    if len(schedule) > _MAX_LENGTH:
+        raise ValueError(f"Invalid snapshots.schedule: it is longer than {_MAX_LENGTH} characters")
+    for expression in _expressions(schedule, ""):
+        if len(expression.split()) != 5:
+            raise ValueError(
+                f'Invalid snapshots.schedule "{expression}": Schedule must be of the form: <minute> <hour> '
+                f"<day-of-month> <month> <day-of-week>, or one of {', '.join([*_ALIASES, _STARTUP, _NEVER])}"
+            )
+        try:
+            CronSim(expression, datetime.now(UTC))
+        except (CronSimError, AssertionError) as error:  # cronsim asserts on a step after `L` or `#`.
+            raise ValueError(f'Invalid snapshots.schedule "{expression}": {error}') from None
+
+
+def has_startup(schedule: str) -> bool:
+    """Return whether a schedule asks for a snapshot at each start."""
+    return _STARTUP in _entries(schedule)
+
+
+def most_per_hour(schedule: str) -> int:
+    """Return an upper bound for the snapshots that a schedule takes in one hour. 0 if it is invalid."""
+    try:
+        check_schedule(schedule)
+    except ValueError:
+        return 0
+    return len({minute for one in _expressions(schedule, "") for minute in CronSim(one, datetime.now(UTC)).minutes})
+
+
+@lru_cache(maxsize=16384)
+def next_due(schedule: str, seed: str, after: float) -> float:
+    """Return the first Unix time later than `after` at which a valid schedule is due, or infinity.
+
+    Args:
+        seed: Selects the minute and hour of aliases. The container's id, which is the same on every member.
+    """
+    start, due = datetime.fromtimestamp(after, local_zone()), float("inf")
+    for expression in _expressions(schedule, seed):
+        # In the hour that repeats when daylight saving time ends, cronsim can yield a time that has passed.
+        times = (moment.timestamp() for moment in CronSim(expression, start))
+        due = min(due, next((one for one in times if one > after), due))
+    return due
+
+
+@cache
+def local_zone() -> tzinfo:
+    """Return the host's time zone with its daylight saving rules, which `datetime.astimezone` does not provide."""
+    try:
+        with open("/etc/localtime", "rb") as file:
+            return ZoneInfo.from_file(file)
+    except (OSError, ValueError):
+        return UTC
+
+
+def check_pattern(pattern: str) -> None:
+    """Raise ValueError unless a value is a template with at most one `%d`."""
+    if len(pattern) > _MAX_LENGTH:
+        raise ValueError(f"Invalid snapshots.pattern: it is longer than {_MAX_LENGTH} characters")
+    if pattern.count("%d") > 1:
+        raise ValueError("Snapshot pattern may contain '%d' only once")
+    try:
+        parse(pattern)
+    except TemplateError as error:
+        raise ValueError(f'Invalid snapshots.pattern "{pattern}": {error}') from None
+
+
+def snapshot_name(pattern: str, created_at: datetime, existing: Collection[str]) -> str:
+    """Return the name of a new snapshot. Can take a second, so call it in a worker thread.
+
+    `%d` becomes one more than the highest number in use. A name without it gets `-%d` appended if it is taken.
+
+    Raises:
+        ValueError: The pattern cannot be rendered.
+    """
+    try:
+        name = render(pattern, {"creation_date": created_at}, time.thread_time() + _RENDER_SECONDS)
+    except TemplateError as error:
+        raise ValueError(f'Cannot render snapshots.pattern "{pattern}": {error}') from None
+    if "%d" not in name and name not in existing:
+        return name
+    prefix, _, suffix = (name if "%d" in name else f"{name}-%d").partition("%d")
+    numbers = (
+        one[len(prefix) : len(one) - len(suffix)] for one in existing if one.startswith(prefix) and one.endswith(suffix)
+    )
+    return f"{prefix}{max((int(number) + 1 for number in numbers if number.isdecimal()), default=0)}{suffix}"
