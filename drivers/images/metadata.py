@@ -23,7 +23,7 @@ from lxdnode.drivers.errors import DriverError, explain
 from lxdnode.drivers.host import inode_flags
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.images.templating.tags import render
-from lxdnode.drivers.images.templating.values import TemplateError, check_time
+from lxdnode.drivers.images.templating.values import TemplateError, check_time, shown, to_bytes
 from lxdnode.drivers.images.unpack import detect
 from lxdnode.drivers.runtime.files import NEW, Attributes, Root
 
@@ -223,7 +223,7 @@ _SECONDS = 10
 
 @dataclass(frozen=True)
 class Context:
-    """What templates see of a container; `container` has name, architecture, privileged and ephemeral as text."""
+    """What templates see of a container; `container` has name, type, architecture, privileged and ephemeral as text."""
 
     container: Mapping[str, str]
     config: Mapping[str, str]
@@ -267,17 +267,19 @@ def _source(volume: Path, name: str) -> str:
     text = read_template(volume, name)
     if text is None:
         raise DriverError("no such template")
-    return text.decode()
+    return text.decode(errors="surrogateescape")
 
 
 def _variables(path: str, template: Template, trigger: str, context: Context) -> dict[str, Any]:
-    def config_get(key: str, default: Any = "") -> Any:
-        return context.config[key].rstrip("\r\n") if key in context.config else default
+    def config_get(key: Any = "", default: Any = "") -> Any:
+        value = context.config.get(shown(key))
+        return default if value is None else value.rstrip("\r\n")
 
     return {
         "trigger": trigger,
         "path": path,
         "container": dict(context.container),
+        "instance": dict(context.container),
         "config": dict(context.config),
         "devices": {name: dict(device) for name, device in context.devices.items()},
         "properties": dict(template.properties),
@@ -306,5 +308,5 @@ def _write(root: Root, path: str, text: str, exists: bool, end: float) -> None:
             check_time(end)  # Below long links each takes milliseconds, and there may be thousands.
             if str(parent) not in ("/", ".") and not _exists(root, str(parent)):
                 root.make_directory(str(parent), Attributes(mode=_PARENT_MODE))
-    with open(root.create(path, Attributes(mode=None if exists else _MODE)), "w") as file:
-        file.write(text)
+    with open(root.create(path, Attributes(mode=None if exists else _MODE)), "wb") as file:
+        file.write(to_bytes(text))

@@ -1,5 +1,6 @@
 """The language of templates: what LXD 5.0.2 makes of the same texts (tests/compat/oracle), and what is refused."""
 
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.templating.tags import render
 from lxdnode.drivers.images.templating.values import TemplateError
 from lxdnode.drivers.runtime.files import Root
+from tests.harness import templates
 
 VARIABLES = {
     "name": "c1",
@@ -63,7 +65,7 @@ VARIABLES = {
             "7 9 4 -3 1 True 1.500000",
         ),
         ("a{# a comment #}b{% comment %} {{ not.shown }} {% if %} {% endcomment %}c", "abc"),
-        ("{% spaceless %} <a> <b></b> </a> {% endspaceless %}", "<a><b></b></a>"),
+        ("{% spaceless %} <a> <b></b> </a> {% endspaceless %}", " <a><b></b></a> "),
         ("{% filter upper|cut:'X' %}{{ map.a }}y{% endfilter %}{% firstof map.none name 'z' %}", "Yc1"),
         (
             "{% ifequal map.a 'x' %}equal{% else %}not{% endifequal %}{% ifnotequal map.a 'x' %}un{% endifnotequal %}",
@@ -87,14 +89,20 @@ def test_a_text_is_rendered_as_lxd_does(text: str, expected: str) -> None:
     [
         ("{{ unclosed", "is not closed"),
         ("{% if true %}", "'endif' is missing"),
-        ("{% for x in %}{% endfor %}", "a name is missing"),
-        ("{% nosuch %}", "tag 'nosuch' is not known"),
-        ("{{ name|nosuch }}", "filter 'nosuch' is not known"),
-        ("{{ name name }}", "'name' is too much"),
-        ("{{ name[0] }}", "is not understood"),
+        ("{% for x in %}{% endfor %}", "expected a name"),
+        ("{% nosuch %}", "unknown or misplaced tag 'nosuch'"),
+        ("{{ name|nosuch }}", "unknown filter 'nosuch'"),
+        ("{{ name name }}", "expected the end of the tag, found 'name'"),
+        ("{{ name[0] }}", "invalid syntax"),
         ("{{ 1 / 0 }}", "division by zero"),
         ("{{ twice() }}", "wrong arguments"),
-        *((f'{{% {tag} "/etc/passwd" %}}', f"tag '{tag}' is not allowed") for tag in ("include", "extends", "ssi")),
+        *(
+            (f'{{% {tag} "/etc/passwd" %}}', f"tag '{tag}' is not allowed")
+            for tag in ("include", "extends", "ssi", "import")
+        ),
+        ("{{ name|date:'2006' }}", "need a time value"),
+        ("{{ 'a\\n' }}", "unknown escape sequence"),
+        ("{% verbatim %}", "is not closed"),
     ],
 )
 def test_what_is_wrong_is_refused(text: str, words: str) -> None:
@@ -110,7 +118,15 @@ def test_what_is_wrong_is_refused(text: str, words: str) -> None:
         "{{ 9**9**9 }}",
         "{% set n = 999999999 %}" + "{% set n = n * n %}" * 4,
         "{% set x = 'aa' %}" + "{% set x = x|add:x %}" * 40 + "{{ x }}",
-        "{% set x = 'aa' %}" + "{% set x = x + x %}" * 40,
+        "{% set x = 'aa' %}" + "{% set x = x|join:x %}" * 40,
+        "{% lorem 999999999999 %}",
+        "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}",
+        "{% macro m(a=m()) %}{% endmacro %}{{ m() }}",
+        "{{ " + "(" * 5000 + " }}",
+        "{{ 9 ^ 9 ^ 9 }}",
+        "{{ 1.5|stringformat:'%.9999999999f' }}",
+        "{{ 'x'|rjust:'-9999999999' }}",
+        "{{ 'x'|ljust:999999|cut:'x'|add:'<'|join:'<'|escapejs }}",
         "{{ 'x'|center:9999999999 }}",
         "{{ 1|stringformat:'%9999999999d' }}",
         "{{ 'ab'|center:99999|make_list|join:'wide and wider' }}",
@@ -154,3 +170,53 @@ def test_a_number_without_end_is_the_fault_of_its_template(tmp_path: Path) -> No
     metadata.write_template(tmp_path, "odd", b"{% with self=1 %}{{ '1.0e999'|integer }}{% endwith %}")
     with Root(tmp_path, ()) as root, pytest.raises(DriverError, match="infinity"):
         metadata.render_templates(tmp_path, root, ["start"], metadata.Context({}, {}, {}))
+
+
+@pytest.mark.parametrize(("text", "expected"), templates.CASES.items(), ids=range(len(templates.CASES)))
+def test_output_equals_the_recorded_output_of_lxd(tmp_path: Path, text: str, expected: str) -> None:
+    (tmp_path / "metadata.yaml").write_bytes(templates.metadata(1))
+    metadata.write_template(tmp_path, "0.tpl", text.encode())
+    with Root(tmp_path, ()) as root:
+        metadata.render_templates(tmp_path, root, ["create"], templates.CONTEXT)
+    assert (tmp_path / "out/0").read_bytes().decode() == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        ("a\n\n{{ unclosed\n}}", 3),
+        ("{% if true -%}\n\n{%- nosuch %}{% endif %}", 3),
+        ("{% verbatim %}\n\n{% endverbatim %}{# c #}\n{{ a|nosuch }}", 4),
+        ("\n{% for a in list %}\n{% if a %}\n{% endif %}\n", 2),
+        ("{% if false %}\n{% elif 1 + %}\n{% endif %}", 2),
+        ("{% if false %}\n{% elif 1 / 0 %}\n{% endif %}", 2),
+        ("{% macro m() %}\n{{ 1 / 0 }}\n{% endmacro %}\n{{ m() }}", 2),
+        ("\n\n{% widthratio 1 0 1 %}", 3),
+    ],
+)
+def test_an_error_names_the_template_and_the_line(tmp_path: Path, text: str, line: int) -> None:
+    (tmp_path / "metadata.yaml").write_bytes(templates.metadata(1))
+    metadata.write_template(tmp_path, "0.tpl", text.encode())
+    with Root(tmp_path, ()) as root, pytest.raises(DriverError, match=rf"Template 0\.tpl .*: line {line}: "):
+        metadata.render_templates(tmp_path, root, ["create"], templates.CONTEXT)
+
+
+def test_bytes_that_are_not_utf8_are_copied(tmp_path: Path) -> None:
+    (tmp_path / "metadata.yaml").write_bytes(templates.metadata(1))
+    metadata.write_template(tmp_path, "0.tpl", b"caf\xe9 {{ '\xe9'|urlencode }}")
+    with Root(tmp_path, ()) as root:
+        metadata.render_templates(tmp_path, root, ["create"], templates.CONTEXT)
+    assert (tmp_path / "out/0").read_bytes() == b"caf\xe9 %E9"
+
+
+def test_date_formats_a_time_with_a_go_layout() -> None:
+    variables = {"when": datetime(2021, 11, 3, 4, 5, 6, 120000, tzinfo=UTC)}
+    assert render("{{ when|date:'2006-01-02_15-04-05.999' }}", variables) == "2021-11-03_04-05-06.12"
+
+
+@pytest.mark.parametrize("unit", ["<", "a", "a@", "<a>", "</b><a>", "%0", "> ", "www"])
+def test_filters_handle_long_repetitive_input(unit: str) -> None:
+    """A filter that is quadratic on one of these inputs would run into the timeout of the test."""
+    variables = {"text": unit * (200_000 // len(unit))}
+    for name in ("striptags", "removetags:text", "urlize", "truncatewords_html:9", "stringformat:text", "integer"):
+        assert render(f"{{% if text|{name} == 1.5 %}}{{% endif %}}", variables) == ""

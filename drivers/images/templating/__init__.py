@@ -1,4 +1,4 @@
-"""The language of image templates: as much of pongo2 (Django's, for Go), which LXD takes, as templates use.
+"""An interpreter for image templates, compatible with pongo2 4.0.2 as used by LXD 5.0.2.
 
-Owns what a text means and how much it may cost: who makes an image writes the templates, and the daemon renders them.
-Refuses files, other templates, attributes and methods of Python's objects, and any code of its own."""
+Templates come from untrusted images and are rendered by the daemon. They cannot read files or reach Python attributes,
+and their time, memory and output are limited. doc/cloud-init.md lists the differences from pongo2."""

@@ -8,42 +8,60 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from lxdnode.drivers.images.templating.values import FILTERS, Evaluate, Rendering, TemplateError, limited, number
+from lxdnode.drivers.images.templating.filters import FILTERS
+from lxdnode.drivers.images.templating.values import (
+    Evaluate,
+    Rendering,
+    TemplateError,
+    equal,
+    is_number,
+    limited,
+    numbers,
+    shown,
+    to_bytes,
+    to_float,
+)
 
 _TOKEN = re.compile(
-    r"""\s*(?:(?P<text>"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*')|(?P<number>\d+(?:\.\d+)?)|(?P<name>[A-Za-z_]\w*)"""
-    r"""|(?P<symbol>==|!=|<>|<=|>=|&&|\|\||[-+*/%<>|:,.()!=])|(?P<end>\Z))"""
+    r"""\s*(?:(?P<text>"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*')|(?P<number>\d+\b)|(?P<name>\w+)"""
+    r"""|(?P<symbol>==|!=|<>|<=|>=|&&|\|\||[-+*/%^<>|:,.()!=])|(?P<end>\Z))""",
+    re.ASCII,
 )
-_WORDS = {"true": True, "false": False, "nil": None, "none": None}
-_COMPARISONS: Mapping[str, Callable[[Any, Any], Any]] = {
-    "==": operator.eq,
-    "!=": operator.ne,
-    "<>": operator.ne,
-    "<": lambda a, b: number(a) < number(b),
-    ">": lambda a, b: number(a) > number(b),
-    "<=": lambda a, b: number(a) <= number(b),
-    ">=": lambda a, b: number(a) >= number(b),
-    "in": lambda a, b: (isinstance(b, list) or (isinstance(a, str) and isinstance(b, str | Mapping))) and a in b,
+_WORDS = {"true": True, "false": False}
+_COMPARISONS: Mapping[str, Callable[[Any, Any], bool]] = {
+    "==": equal,
+    "!=": lambda a, b: not equal(a, b),
+    "<>": lambda a, b: not equal(a, b),
+    "<": lambda a, b: operator.lt(*numbers(a, b)),
+    ">": lambda a, b: operator.gt(*numbers(a, b)),
+    "<=": lambda a, b: operator.le(*numbers(a, b)),
+    ">=": lambda a, b: operator.ge(*numbers(a, b)),
 }
 _ARITHMETIC: Mapping[str, Callable[[Any, Any], Any]] = {
     "+": operator.add,
     "-": operator.sub,
     "*": operator.mul,
     "/": operator.truediv,
-    "%": math.fmod,
 }
 
 
 class Tokens:
-    """The words of one tag, read from left to right. TemplateError for what is none."""
+    """The words of one tag, read from left to right. TemplateError for what is none.
 
-    def __init__(self, text: str) -> None:
+    Attributes:
+        line: The template line that the tag is on.
+        filters: The names of the filters parsed so far.
+    """
+
+    def __init__(self, text: str, line: int) -> None:
+        self.line = line
+        self.filters: list[str] = []
         self._words: list[tuple[str, str]] = []
         place = 0
         while place < len(text):
             match = _TOKEN.match(text, place)
             if match is None:
-                raise TemplateError(f"{text[place:].strip()[:20]!r} is not understood")
+                raise TemplateError(f"invalid syntax at {text[place:].strip()[:20]!r}")
             place = match.end()
             if match.lastgroup and match.lastgroup != "end":
                 self._words.append((match.lastgroup, match[match.lastgroup]))
@@ -71,20 +89,24 @@ class Tokens:
     def expect(self, word: str) -> None:
         """Reads a word that must come."""
         if not self.take(word):
-            raise TemplateError(f"{word!r} is missing before {self.next[1]!r}")
+            raise TemplateError(f"expected {word!r}, found {self._found}")
 
     def take_any(self, kind: str) -> str:
         """Reads a word of a kind that must come."""
         found, word = self.next
         if found != kind:
-            raise TemplateError(f"a {kind} is missing before {word!r}")
+            raise TemplateError(f"expected a {'string' if kind == 'text' else kind}, found {self._found}")
         self._place += 1
         return word
 
     def end(self) -> None:
         """There must be no more."""
         if self.next[0] != "end":
-            raise TemplateError(f"{self.next[1]!r} is too much")
+            raise TemplateError(f"expected the end of the tag, found {self._found}")
+
+    @property
+    def _found(self) -> str:
+        return repr(self.next[1][:40]) if self.next[1] else "the end of the tag"
 
 
 def expression(tokens: Tokens) -> Evaluate:
@@ -101,34 +123,62 @@ def expression(tokens: Tokens) -> Evaluate:
 
 def _comparison(tokens: Tokens) -> Evaluate:
     left = _sum(tokens)
+    if tokens.take("in"):
+        container = _sum(tokens)
+        return lambda r: _contains(container(r), left(r))
     word = tokens.take(*_COMPARISONS)
     if not word:
         return left
-    compare, right = _COMPARISONS[word], _sum(tokens)
+    compare, right = _COMPARISONS[word], _comparison(tokens)
     return lambda r: compare(left(r), right(r))
 
 
+def _contains(container: Any, value: Any) -> bool:
+    if isinstance(container, str):
+        return shown(value) in container
+    return isinstance(container, list | Mapping) and isinstance(value, str) and value in container
+
+
 def _sum(tokens: Tokens) -> Evaluate:
-    sign = tokens.take("not", "!", "-", "+")
+    sign, negation = tokens.take("-", "+"), tokens.take("not", "!")
     value = _product(tokens)
-    if sign in ("not", "!"):
-        return _negation(value)
+    if negation:
+        value = _unary(_not, value)
     if sign == "-":
-        value = _operation("-", lambda r: 0, value)
+        value = _unary(_minus, value)
     while word := tokens.take("+", "-"):
         value = _operation(word, value, _product(tokens))
     return value
 
 
-def _negation(value: Evaluate) -> Evaluate:
-    return lambda r: not value(r)
+def _unary(work: Callable[[Any], Any], value: Evaluate) -> Evaluate:
+    return lambda r: work(value(r))
+
+
+def _not(value: Any) -> Any:
+    """The negation of a number is a number in pongo2, which matters when it is printed."""
+    return type(value)(not value) if is_number(value) else not value
+
+
+def _minus(value: Any) -> Any:
+    if not is_number(value):
+        raise TemplateError("only a number can have a minus sign")
+    return -value
 
 
 def _product(tokens: Tokens) -> Evaluate:
-    value = _factor(tokens)
+    value = _power(tokens)
     while word := tokens.take("*", "/", "%"):
-        value = _operation(word, value, _factor(tokens))
+        value = _operation(word, value, _power(tokens))
     return value
+
+
+def _power(tokens: Tokens) -> Evaluate:
+    base = _factor(tokens)
+    if not tokens.take("^"):
+        return base
+    exponent = _power(tokens)
+    return lambda r: math.pow(to_float(base(r)), to_float(exponent(r)))
 
 
 def _operation(word: str, left: Evaluate, right: Evaluate) -> Evaluate:
@@ -136,10 +186,10 @@ def _operation(word: str, left: Evaluate, right: Evaluate) -> Evaluate:
 
 
 def _calculate(word: str, a: Any, b: Any) -> Any:
-    """Integers stay such, as Go's: 9 / 2 is 4. Texts are joined by `+`."""
-    if word == "+" and isinstance(a, str) and isinstance(b, str):
-        return limited(a + b)
-    x, y = number(a), number(b)
+    """Apply an operator as Go does: 9 / 2 is 4. Strings are converted to numbers, by `+` too."""
+    x, y = numbers(a, b)
+    if word == "%":
+        x, y = int(x), int(y)
     if word in "/%" and not y:
         raise TemplateError("division by zero")
     if word in "/%" and isinstance(x, int) and isinstance(y, int):
@@ -169,7 +219,8 @@ def apply_filter(tokens: Tokens, value: Evaluate) -> Evaluate:
     name = tokens.take_any("name")
     work = FILTERS.get(name)
     if work is None:
-        raise TemplateError(f"filter {name!r} is not known")
+        raise TemplateError(f"unknown filter {name[:40]!r}")
+    tokens.filters.append(name)
     argument = operand(tokens) if tokens.take(":") else _nothing
 
     def run(r: Rendering) -> Any:
@@ -188,17 +239,27 @@ def operand(tokens: Tokens) -> Evaluate:
     """A constant, or a variable with what belongs to it: `a.b.0`, `f(x, y)`."""
     kind, word = tokens.next
     if kind == "text":
-        tokens.take_any("text")
-        constant: Any = re.sub(r"\\(.)", r"\1", word[1:-1])
+        constant: Any = string(tokens)
     elif kind == "number":
         tokens.take_any("number")
-        constant = limited(number(word))
+        constant = float(f"{word}.{tokens.take_any('number')}") if tokens.take(".") else limited(int(word))
     elif word in _WORDS:
         tokens.take_any("name")
         constant = _WORDS[word]
     else:
         return _variable(tokens)
     return _counted(lambda r: constant)
+
+
+def string(tokens: Tokens) -> str:
+    """Read a string literal and return its value."""
+    return re.sub(r"\\(.)", _unescape, tokens.take_any("text")[1:-1])
+
+
+def _unescape(match: re.Match[str]) -> str:
+    if match[1] not in '"\\':
+        raise TemplateError(f'unknown escape sequence {match[0]}: only \\" and \\\\ exist')
+    return match[1]
 
 
 def _counted(value: Evaluate) -> Evaluate:
@@ -213,50 +274,51 @@ def _counted(value: Evaluate) -> Evaluate:
 
 
 def _variable(tokens: Tokens) -> Evaluate:
-    value = _named(tokens.take_any("name"))
+    """Parse a name followed by keys, indexes and calls. A function without parentheses is called too."""
+    name = tokens.take_any("name")
+    parts: list[str | list[Evaluate]] = []
     while word := tokens.take(".", "("):
-        value = _call(value, _arguments(tokens)) if word == "(" else _part(value, _key(tokens))
-    return _counted(value)
+        parts.append(_arguments(tokens) if word == "(" else _key(tokens))
 
+    def resolve(r: Rendering) -> Any:
+        found = r.scope.get(name)
+        for part in parts:
+            found = _part(found, part) if isinstance(part, str) else _call(r, name, found, part)
+        return _call(r, name, found, []) if callable(found) else found
 
-def _named(name: str) -> Evaluate:
-    return lambda r: r.scope.get(name)
+    return _counted(resolve)
 
 
 def _key(tokens: Tokens) -> str:
     return tokens.take_any("number" if tokens.next[0] == "number" else "name")
 
 
-def _part(value: Evaluate, key: str) -> Evaluate:
-    """An entry of a map or a list: never an attribute."""
-
-    def find(r: Rendering) -> Any:
-        found = value(r)
-        if isinstance(found, Mapping):
-            return found.get(key)
-        return found[int(key)] if isinstance(found, list) and key.isdecimal() and int(key) < len(found) else None
-
-    return find
+def _part(value: Any, key: str) -> Any:
+    """Look up a map entry, a list element or a byte of a string, but never a Python attribute."""
+    if isinstance(value, Mapping):
+        return value.get(key)
+    if not isinstance(value, list | str) or not key.isdecimal():
+        return None
+    sequence = to_bytes(value) if isinstance(value, str) else value
+    return sequence[int(key)] if int(key) < len(sequence) else None
 
 
 def _arguments(tokens: Tokens) -> list[Evaluate]:
     found: list[Evaluate] = []
     while not tokens.take(")"):
-        if found:
-            tokens.expect(",")
         found.append(expression(tokens))
+        if not tokens.take(","):
+            tokens.expect(")")
+            break
     return found
 
 
-def _call(value: Evaluate, arguments: list[Evaluate]) -> Evaluate:
-    def call(r: Rendering) -> Any:
-        function = value(r)
-        if not callable(function):
-            raise TemplateError("what is no function is called")
-        r.step()
-        try:
-            return limited(function(*(argument(r) for argument in arguments)))
-        except TypeError:
-            raise TemplateError("a function is called with wrong arguments") from None
-
-    return call
+def _call(r: Rendering, name: str, function: Any, arguments: list[Evaluate]) -> Any:
+    if not callable(function):
+        raise TemplateError(f"cannot call {name!r} or a method of it: only config_get and macros are functions")
+    r.step()
+    values = [argument(r) for argument in arguments]
+    try:
+        return limited(function(*values))
+    except TypeError:
+        raise TemplateError(f"{name!r} is called with wrong arguments") from None

@@ -1,29 +1,42 @@
 """The tags of templates: `{% if %}`, `{% for %}` and their like.
 
-Owns how a text is cut into pieces and what each tag does; what stands in a tag are `expressions.py`'s."""
+`lexer.py` splits the text, and `expressions.py` parses the expressions inside tags."""
 
 import math
+import random
 import re
 from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
 from itertools import cycle
 from typing import Any
 
-from lxdnode.drivers.images.templating.expressions import Tokens, apply_filter, expression, filtered, operand
-from lxdnode.drivers.images.templating.values import Evaluate, Node, Rendering, TemplateError, items, shown
+from lxdnode.drivers.images.templating import lexer
+from lxdnode.drivers.images.templating.expressions import Tokens, apply_filter, expression, filtered, string
+from lxdnode.drivers.images.templating.goformat import format_time
+from lxdnode.drivers.images.templating.markup import escape
+from lxdnode.drivers.images.templating.values import (
+    Evaluate,
+    Node,
+    Rendering,
+    Safe,
+    TemplateError,
+    at_line,
+    equal,
+    items,
+    limited,
+    shown,
+    to_float,
+)
 
-_QUOTED = r"\"(?:\\.|[^\"\\\n])*\"|'(?:\\.|[^'\\\n])*'"
-_OPENING = re.compile(r"\{[{%#]")
-_PIECES = {
-    "{#": ("", re.compile(r"\{#([^\n]*?)#\}")),
-    "{{": ("value", re.compile(rf"\{{\{{((?:{_QUOTED}|(?!\}}\}})[^\n\"'])*)\}}\}}")),
-    "{%": ("tag", re.compile(rf"\{{%((?:{_QUOTED}|(?!%\}})[^\n\"'])*)%\}}")),
-}
-"""The kind of each piece but text, and its form, which matches in one way alone and so in linear time."""
-_TEXTS = re.compile(_QUOTED)
-_MOST = 1 << 16
-"""Characters in all tags, without what stands between quotes: each word takes a thousand times as long as to read it,
-and hundreds of bytes."""
-_REFUSED = ("include", "extends", "import", "ssi", "block", "exec")
+_REFUSED = ("include", "extends", "import", "ssi")
+_FAKE_NOW = datetime(2014, 2, 5, 18, 31, 45, tzinfo=UTC)
+"""The time of `{% now "..." fake %}`."""
+_LOREM = (
+    "Lorem ipsum dolor sit amet, consectetur adipisici elit, sed eiusmod tempor incidunt ut labore et dolore magna "
+    "aliqua. Ut enim ad minim veniam, quis nostrud exercitation ullamco laboris nisi ut aliquid ex ea commodi "
+    "consequat. Quis aute iure reprehenderit in voluptate velit esse cillum dolore eu fugiat nulla pariatur. Excepteur "
+    "sint obcaecat cupiditat non proident, sunt in culpa qui officia deserunt mollit anim id est laborum."
+)
 _LITERALS = {
     "openblock": "{%",
     "closeblock": "%}",
@@ -37,57 +50,43 @@ _LITERALS = {
 
 
 class _Source:
-    """The pieces of a text, read from the first to the last: (kind, content) of text, value or tag."""
+    """The pieces of a template that are not parsed yet, and the named cycles that are."""
 
     def __init__(self, text: str) -> None:
-        self._pieces: list[tuple[str, str]] = []
-        place = size = 0
-        while opening := _OPENING.search(text, place):
-            kind, form = _PIECES[opening[0]]
-            match = form.match(text, opening.start())
-            if match is None:
-                raise TemplateError(f"{text[opening.start() :][:20]!r} is not closed")
-            self._pieces += [("text", text[place : opening.start()]), (kind, match[1])]
-            place = match.end()
-            size += len(_TEXTS.sub("''", match[0])) if kind else 0
-        if size > _MOST:
-            raise TemplateError(f"its tags have more than {_MOST} characters")
-        self._pieces.append(("text", text[place:]))
-        self._pieces = [piece for piece in reversed(self._pieces) if piece[0] and piece != ("text", "")]
+        self._pieces = lexer.split(text)[::-1]
+        self.cycles: dict[str, Node] = {}
 
     def body(self, *ends: str) -> tuple[Node, str, Tokens]:
         """The pieces up to a tag that is one of `ends` (or, without any, to the end): what they do, that tag, and the
         rest of its words."""
-        nodes: list[Node] = []
+        nodes: list[tuple[int, Node]] = []
         while self._pieces:
-            kind, content = self._pieces.pop()
+            kind, content, line = self._pieces.pop()
             if kind == "text":
-                nodes.append(_text(content))
-            elif kind == "value":
-                nodes.append(_value(content))
-            else:
-                tokens = Tokens(content)
-                name = tokens.take_any("name")
+                nodes.append((line, _text(content)))
+                continue
+            with at_line(line):
+                tokens = Tokens(content, line)
+                name = tokens.take_any("name") if kind == "tag" else ""
                 if name in ends:
                     return _sequence(nodes), name, tokens
-                nodes.append(self._tag(name, tokens))
+                nodes.append((line, self._tag(name, tokens) if name else _value(tokens)))
+                tokens.end()
         if ends:
             raise TemplateError(f"{ends[-1]!r} is missing")
-        return _sequence(nodes), "", Tokens("")
+        return _sequence(nodes), "", Tokens("", 0)
 
     def _tag(self, name: str, tokens: Tokens) -> Node:
         if name in _REFUSED:
-            raise TemplateError(f"tag {name!r} is not allowed")
+            raise TemplateError(f"tag {name!r} is not allowed: templates cannot read files")
         if name not in _TAGS:
-            raise TemplateError(f"tag {name!r} is not known")
-        node = _TAGS[name](self, tokens)
-        tokens.end()
-        return node
+            raise TemplateError(f"unknown or misplaced tag {name[:40]!r}")
+        return _TAGS[name](self, tokens)
 
     def skip(self, end: str) -> None:
         """Passes over everything up to a tag."""
         while self._pieces:
-            kind, content = self._pieces.pop()
+            kind, content, _ = self._pieces.pop()
             if kind == "tag" and content.strip() == end:
                 return
         raise TemplateError(f"{end!r} is missing")
@@ -106,11 +105,12 @@ def parse(text: str) -> Node:
     return _Source(text).body()[0]
 
 
-def _sequence(nodes: list[Node]) -> Node:
+def _sequence(nodes: list[tuple[int, Node]]) -> Node:
     def run(r: Rendering) -> None:
-        for node in nodes:
-            r.step()
-            node(r)
+        for line, node in nodes:
+            with at_line(line):
+                r.step()
+                node(r)
 
     return run
 
@@ -123,38 +123,67 @@ def _nothing(r: Rendering) -> None:
     return None
 
 
-def _value(content: str) -> Node:
-    tokens = Tokens(content)
-    value = expression(tokens)
-    tokens.end()
+def _value(tokens: Tokens) -> Node:
+    value = _printable(tokens)
     return lambda r: r.write(shown(value(r)))
 
 
-def _choice(source: _Source, condition: Evaluate, end: str) -> Node:
-    """What follows when a condition holds, and what else does, up to a tag."""
-    then, word, tokens = source.body("elif", "else", end)
-    if word == "elif":
-        otherwise = _if(source, tokens)
-    elif word == "else":
-        tokens.end()
-        otherwise, _, tokens = source.body(end)
-    else:
-        otherwise = _nothing
-    tokens.end()
-    return lambda r: then(r) if condition(r) else otherwise(r)
+def _printable(tokens: Tokens) -> Evaluate:
+    """Parse an expression that is escaped where autoescape is on, unless it uses the filter `safe`."""
+    before = len(tokens.filters)
+    value = expression(tokens)
+    if "safe" in tokens.filters[before:]:
+        return value
+
+    def escaped(r: Rendering) -> Any:
+        found = value(r)
+        return escape(found) if r.autoescape and type(found) is str else found
+
+    return escaped
+
+
+def _expressions(tokens: Tokens, parse: Callable[[Tokens], Evaluate] = expression) -> list[Evaluate]:
+    """Parse expressions up to the end of the tag or the word `as`."""
+    found = []
+    while tokens.next not in (("end", ""), ("name", "as")):
+        found.append(parse(tokens))
+    return found
+
+
+def _branches(source: _Source, end: str) -> tuple[Node, Node]:
+    """Parse a body and its optional `else` branch."""
+    then, word, _ = source.body("else", end)
+    return then, source.body(end)[0] if word == "else" else _nothing
 
 
 def _if(source: _Source, tokens: Tokens) -> Node:
-    condition = expression(tokens)
-    tokens.end()
-    return _choice(source, condition, "endif")
+    branches: list[tuple[int, Evaluate, Node]] = []
+    word = "if"
+    while word != "endif":
+        line, is_else = tokens.line, word == "else"
+        with at_line(line):
+            condition = (lambda r: True) if is_else else expression(tokens)
+            tokens.end()
+        body, word, tokens = source.body("endif") if is_else else source.body("elif", "else", "endif")
+        branches.append((line, condition, body))
+    with at_line(tokens.line):
+        tokens.end()
+
+    def run(r: Rendering) -> None:
+        for line, condition, body in branches:
+            with at_line(line):
+                if condition(r):
+                    body(r)
+                    return
+
+    return run
 
 
 def _if_equal(wanted: bool) -> Callable[[_Source, Tokens], Node]:
     def parse(source: _Source, tokens: Tokens) -> Node:
         left, right = expression(tokens), expression(tokens)
-        end = "endifequal" if wanted else "endifnotequal"
-        return _choice(source, lambda r: (left(r) == right(r)) is wanted, end)
+        then, otherwise = _branches(source, "endifequal" if wanted else "endifnotequal")
+        return lambda r: then(r) if equal(left(r), right(r)) is wanted else otherwise(r)
 
     return parse
 
@@ -174,14 +203,17 @@ def _for(source: _Source, tokens: Tokens) -> Node:
         if is_sorted:
             found = sorted(found, key=shown)
             r.step(found)
-        for number, one in enumerate(reversed(found) if is_reversed else found):
-            r.step()
-            loop = _loop(number, len(found), r.scope.get("forloop"))
-            pair = {value: whole.get(one) if isinstance(whole, Mapping) else None} if value else {}
-            with r.inner(**{"forloop": loop, key: one, **pair}):
+        parent = r.scope.get("forloop")
+        # All iterations share one scope, so a variable that is set in one is visible in the next.
+        with r.inner({}):
+            for number, one in enumerate(reversed(found) if is_reversed else found):
+                r.step()
+                r.scope.update({"forloop": _loop(number, len(found), parent), key: one})
+                if value and isinstance(whole, Mapping):
+                    r.scope[value] = whole[one]
                 body(r)
-        if not found:
-            empty(r)
+            if not found:
+                empty(r)
 
     return run
 
@@ -224,7 +256,7 @@ def _with(source: _Source, tokens: Tokens) -> Node:
     body = source.body("endwith")[0]
 
     def run(r: Rendering) -> None:
-        with r.inner(**{name: value(r) for name, value in pairs.items()}):
+        with r.inner({name: value(r) for name, value in pairs.items()}):
             body(r)
 
     return run
@@ -236,15 +268,28 @@ def _comment(source: _Source, tokens: Tokens) -> Node:
 
 
 def _autoescape(source: _Source, tokens: Tokens) -> Node:
-    is_on = bool(tokens.take("on")) or not tokens.take("off")
-    if is_on:
-        raise TemplateError("autoescape is always off")
-    return source.body("endautoescape")[0]
+    mode = tokens.take("on", "off")
+    if not mode:
+        raise TemplateError("tag autoescape takes 'on' or 'off'")
+    body = source.body("endautoescape")[0]
+
+    def run(r: Rendering) -> None:
+        outer, r.autoescape = r.autoescape, mode == "on"
+        body(r)
+        r.autoescape = outer
+
+    return run
+
+
+def _block(source: _Source, tokens: Tokens) -> Node:
+    """Without `extends` nothing overrides a block, so it renders its own body."""
+    tokens.take_any("name")
+    return source.body("endblock")[0]
 
 
 def _spaceless(source: _Source, tokens: Tokens) -> Node:
     body = source.body("endspaceless")[0]
-    return lambda r: r.write(re.sub(r">\s+<", "><", r.capture(body).strip()))
+    return lambda r: r.write(re.sub(r">\s+<", "><", r.capture(body), flags=re.ASCII))
 
 
 def _filter(source: _Source, tokens: Tokens) -> Node:
@@ -252,62 +297,124 @@ def _filter(source: _Source, tokens: Tokens) -> Node:
     body = source.body("endfilter")[0]
 
     def run(r: Rendering) -> None:
-        with r.inner(**{"": r.capture(body)}):
+        with r.inner({"": r.capture(body)}):
             r.write(shown(value(r)))
 
     return run
 
 
 def _first_of(source: _Source, tokens: Tokens) -> Node:
-    values = _operands(tokens)
+    values = _expressions(tokens, _printable)
     return lambda r: r.write(shown(next((found for value in values if (found := value(r))), None)))
 
 
 def _cycle(source: _Source, tokens: Tokens) -> Node:
-    values = _operands(tokens)
+    """Parse `cycle A B [as NAME [silent]]`, or `cycle NAME`, which advances a named cycle."""
+    first = tokens.next[1]
+    values = _expressions(tokens)
+    if len(values) == 1 and first in source.cycles:
+        return source.cycles[first]
+    if not values:
+        raise TemplateError("tag cycle needs at least one value")
+    name = tokens.take_any("name") if tokens.take("as") else ""
+    is_silent = bool(tokens.take("silent"))
     turns = cycle(values)
-    return lambda r: r.write(shown(next(turns)(r)))
 
+    def run(r: Rendering) -> None:
+        found = next(turns)(r)
+        if name:
+            next((scope for scope in r.scope.maps if name in scope), r.scope.maps[0])[name] = found
+        if not is_silent:
+            r.write(shown(found))
 
-def _operands(tokens: Tokens) -> list[Evaluate]:
-    found = [filtered(tokens, operand(tokens))]
-    while tokens.next[0] != "end":
-        found.append(filtered(tokens, operand(tokens)))
-    return found
+    if name:
+        source.cycles[name] = run
+    return run
 
 
 def _if_changed(source: _Source, tokens: Tokens) -> Node:
-    body = source.body("endifchanged")[0]
-    last = ""
+    watched = _expressions(tokens)
+    then, otherwise = _branches(source, "endifchanged")
+    last_text = ""
+    last_values: list[Any] = []
 
-    def run(r: Rendering) -> None:
-        nonlocal last
-        text = r.capture(body)
-        if text != last:
-            last = text
+    def compare_output(r: Rendering) -> None:
+        nonlocal last_text
+        text = r.capture(then)
+        if text != last_text:
+            last_text = text
             r.write(text)
 
-    return run
+    def compare_values(r: Rendering) -> None:
+        values = [value(r) for value in watched]
+        is_same = bool(last_values) and all(map(equal, values, last_values))
+        last_values[:] = values
+        (otherwise if is_same else then)(r)
+
+    return compare_values if watched else compare_output
 
 
 def _macro(source: _Source, tokens: Tokens) -> Node:
     name = tokens.take_any("name")
-    parameters: list[str] = []
+    defaults: dict[str, Evaluate] = {}
     tokens.expect("(")
     while not tokens.take(")"):
-        if parameters:
-            tokens.expect(",")
-        parameters.append(tokens.take_any("name"))
+        parameter = tokens.take_any("name")
+        defaults[parameter] = expression(tokens) if tokens.take("=") else _nothing
+        if not tokens.take(","):
+            tokens.expect(")")
+            break
+    tokens.take("export")
     body = source.body("endmacro")[0]
 
     def run(r: Rendering) -> None:
-        def call(*arguments: Any) -> str:
-            if len(arguments) > len(parameters):
-                raise TemplateError(f"macro {name!r} takes {len(parameters)} arguments")
-            with r.inner(**dict(zip(parameters, arguments, strict=False))):
-                return r.capture(body)
+        defined_in = r.scope
+
+        def call(*arguments: Any) -> Safe:
+            if len(arguments) > len(defaults):
+                raise TemplateError(f"macro {name!r} takes at most {len(defaults)} arguments")
+            r.step(list(defaults))
+            with r.inner({}, defined_in):
+                r.scope.update({parameter: default(r) for parameter, default in defaults.items()})
+                r.scope.update(zip(defaults, arguments, strict=False))
+                return Safe(r.capture(body))
 
         r.scope[name] = call
+
+    return run
+
+
+def _now(source: _Source, tokens: Tokens) -> Node:
+    layout, is_fake = string(tokens), bool(tokens.take("fake"))
+    return lambda r: r.write(format_time(layout, _FAKE_NOW if is_fake else datetime.now().astimezone()))
+
+
+def _lorem(source: _Source, tokens: Tokens) -> Node:
+    """Parse `lorem [COUNT] [w|p|b] [random]`: words, HTML paragraphs or plain paragraphs."""
+    count = int(tokens.take_any("number")) if tokens.next[0] == "number" else 1
+    method, is_random = tokens.take("w", "p", "b"), bool(tokens.take("random"))
+    parts = _LOREM.split() if method == "w" else [f"<p>{_LOREM}</p>" if method == "p" else _LOREM]
+    separator = " " if method == "w" else "\n"
+
+    def run(r: Rendering) -> None:
+        for index in range(count):
+            r.step()
+            r.write((separator if index else "") + (random.choice(parts) if is_random else parts[index % len(parts)]))
+
+    return run
+
+
+def _width_ratio(source: _Source, tokens: Tokens) -> Node:
+    value, maximum, width = expression(tokens), expression(tokens), expression(tokens)
+    name = tokens.take_any("name") if tokens.take("as") else ""
+
+    def run(r: Rendering) -> None:
+        # This is one more than Django gives for exact ratios. Templates were written against LXD's result.
+        ratio = limited(math.ceil(to_float(value(r)) / to_float(maximum(r)) * to_float(width(r)) + 0.5))
+        if name:
+            r.scope[name] = ratio
+        else:
+            r.write(str(ratio))
 
     return run
 
@@ -321,6 +428,7 @@ def _template_tag(source: _Source, tokens: Tokens) -> Node:
 
 _TAGS: Mapping[str, Callable[[_Source, Tokens], Node]] = {
     "autoescape": _autoescape,
+    "block": _block,
     "comment": _comment,
     "cycle": _cycle,
     "filter": _filter,
@@ -330,9 +438,12 @@ _TAGS: Mapping[str, Callable[[_Source, Tokens], Node]] = {
     "ifchanged": _if_changed,
     "ifequal": _if_equal(True),
     "ifnotequal": _if_equal(False),
+    "lorem": _lorem,
     "macro": _macro,
+    "now": _now,
     "set": _set,
     "spaceless": _spaceless,
     "templatetag": _template_tag,
+    "widthratio": _width_ratio,
     "with": _with,
 }

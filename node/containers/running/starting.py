@@ -64,6 +64,7 @@ def apply_templates(found: Expanded, rootfs: Path, disk_map: str) -> None:
     pending = found.status.volatile.get("volatile.apply_template")
     container = {
         "name": found.name,
+        "type": "container",
         "architecture": found.container.architecture,
         "privileged": str(is_true(found.config.get("security.privileged"))).lower(),
         "ephemeral": str(found.container.ephemeral).lower(),
