@@ -1,15 +1,18 @@
 """/1.0/profiles (spec/rest.md 8)."""
 
 from collections.abc import Callable
+from functools import partial
 from urllib.parse import quote
 
 import msgspec
+import trio
 from quart.wrappers import Response
 
 from lxdnode.api.request import Call
 from lxdnode.api.responses import created, empty, etag_of, sync
 from lxdnode.api.route import route
 from lxdnode.api.types.profiles import Profile, ProfilePost, ProfilePut, ProfilesPost
+from lxdnode.node.containers import cloud_init
 from lxdnode.node.errors import NotFound
 from lxdnode.node.profiles import rules
 from lxdnode.node.profiles.records import PROFILES
@@ -86,12 +89,20 @@ async def _change(call: Call, content: Content) -> Response:
     call.match_early(_etag(_find(await call.view(), name)))
     body = await call.json(ProfilePut)
 
-    def change(draft: Draft) -> str:
+    def change(draft: Draft) -> tuple[str, list[str]]:
         record = _find(draft, name)
         call.match(_etag(record))
-        return rules.replace(draft, name, *content(record, body))
+        id = rules.replace(draft, name, *content(record, body))
+        affected = cloud_init.affected_by_profile(draft, id, record)
+        cloud_init.renew(draft, affected[: cloud_init.BATCH])
+        return id, affected
 
-    id = await call.transact(change)
+    id, affected = await call.transact(change)
+    # The profile is saved, so the remaining batches must follow even if the client disconnects.
+    with trio.CancelScope(shield=True):
+        for start in range(cloud_init.BATCH, len(affected), cloud_init.BATCH):
+            renew = partial(cloud_init.renew, ids=affected[start : start + cloud_init.BATCH])
+            await call.node.store.transact(renew, author=call.caller.author, request=call.request)
     await call.parts.containers.profile_changes.apply_everywhere(id)
     return empty()
 

@@ -18,7 +18,7 @@ from lxdnode.drivers.devices.nic import wired
 from lxdnode.drivers.host.idmap import Range
 from lxdnode.drivers.images.architectures import host_architectures
 from lxdnode.drivers.storage.keys import known_volume_keys
-from lxdnode.node.containers import allocations, configuration, names, unsupported, volatile
+from lxdnode.node.containers import allocations, cloud_init, configuration, names, unsupported, volatile
 from lxdnode.node.containers.backups import rules as backup_rules
 from lxdnode.node.containers.records import (
     CONTAINERS,
@@ -111,7 +111,7 @@ def reserve(draft: Draft, id: str, wanted: Wanted, host: Host, operation: str) -
         draft, own, local, [profile for _, profile in profiles], wanted.was, host.pools
     )
     kept |= {"volatile.apply_template": wanted.trigger} if wanted.trigger else {}
-    kept = volatile.fill(draft, id, kept, devices)
+    kept = volatile.fill(draft, id, cloud_init.new_id() | kept, devices)
     volatile.set_map(draft, id, host.member, host.range, config, kept)
     pool = configuration.pool_of(devices)
     container = Container(
@@ -178,6 +178,8 @@ def update(
         unsupported.check_none_added(old, expanded, plugged)
         configuration.check_addresses(draft, old.container.member, plugged, old.devices)
     kept = volatile.fill(draft, id, volatile.replace(old.status.volatile, kept), plugged)
+    if cloud_init.differs(old, expanded, plugged):
+        kept |= cloud_init.new_id()
     if any(old.config.get(key) != expanded.get(key) for key in volatile.MAP_KEYS):
         volatile.set_map(draft, id, old.container.member, host.range, expanded, kept)
     changed = msgspec.structs.replace(
@@ -301,6 +303,7 @@ def rename(draft: Draft, id: str, new: str) -> None:
     snapshot_rules.follow(draft, id, container.name, new)
     if "volatile.apply_template" not in (draft.get(STATUS, id) or Status()).volatile:
         _note(draft, id, {"volatile.apply_template": "rename"})
+    cloud_init.renew(draft, [id])
     draft.event("container-renamed", url(container.name), new_name=new)
 
 

@@ -6,7 +6,7 @@ the same document, so that they can never both be right. Refuses to copy data.""
 import msgspec
 
 from lxdnode.drivers.storage.keys import known_volume_keys
-from lxdnode.node.containers import configuration, names, rules, volatile
+from lxdnode.node.containers import cloud_init, configuration, names, rules, volatile
 from lxdnode.node.containers.backups import rules as backup_rules
 from lxdnode.node.containers.records import CONTAINERS, KIND, STATUS, STOPPED, Container, Status, expand
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
@@ -71,6 +71,7 @@ def complete(draft: Draft, id: str, name: str, operation: str, host: rules.Host,
         draft.unname(KIND, container.name)
         draft.name(KIND, name, id, f"Name '{name}' already in use")
         snapshot_rules.follow(draft, id, container.name, name)
+        kept |= cloud_init.new_id()
         draft.event("container-renamed", rules.url(container.name), new_name=name)
     backup_rules.forget_all(draft, id)
     moved = msgspec.structs.replace(container, name=name, member=host.member, phase="created", operation="")
