@@ -25,11 +25,14 @@ from lxdnode.drivers.host.idmap import to_host
 from lxdnode.drivers.host.parcels import Stream
 from lxdnode.drivers.runtime.inside import idmap_of
 from lxdnode.drivers.runtime.reach import reach
-from lxdnode.node.containers.records import Config, expand
+from lxdnode.node.containers import cloud_init
+from lxdnode.node.containers.records import Devices, Expanded, expand
 from lxdnode.node.containers.running.live import TYPES, Live
 from lxdnode.node.errors import Invalid, NodeError
 from lxdnode.node.images.images import Images
 from lxdnode.node.images.records import IMAGES
+from lxdnode.node.members.records import STANDALONE
+from lxdnode.node.members.rules import is_clustered, name_of
 from lxdnode.node.node import Node
 from lxdnode.node.wire import heads
 from lxdnode.node.wire.waiting import ungrouped
@@ -43,6 +46,9 @@ _CHUNK = 4096
 _HEAD_LIMIT = 16 * 2**10
 _GONE = (trio.BrokenResourceError, trio.ClosedResourceError, h11.ProtocolError, wsproto.utilities.ProtocolError)
 _JSON, _RAW, _TEXT = "application/json", "application/octet-stream", "text/plain; charset=utf-8"
+_STREAM_HEAD = b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n"
+_READABLE = ("user.", "cloud-init.")
+"""The prefixes of the configuration keys that a container can read."""
 
 
 class _Refused(Exception):
@@ -140,29 +146,36 @@ class _Connection:
     def _check(self) -> None:
         if not self._is_root:
             raise _Refused(401, "Access denied for non-root user")
-        if is_false(self._config().get("security.devlxd")):
+        if is_false(self._container().config.get("security.devlxd")):
             raise _Refused(403, "not authorized")
 
-    def _config(self) -> Config:
+    def _container(self) -> Expanded:
         try:
-            return expand(self._node.store.view(), self._id).config
+            return expand(self._node.store.view(), self._id)
         except NodeError:
             raise _Refused(404, "not found") from None
 
     async def _find(self, path: str) -> Response:
         """The answer to a path; every method is a look."""
-        config, name = self._config(), self._live.running.name
+        container = self._container()
+        config = container.config
         if path == "/":
             return _json(["/1.0"])
         if path == "/1.0":
-            return _json({"api_version": "1.0"})
+            view = self._node.store.view()
+            location = name_of(view, self._node.member) if is_clustered(view) else STANDALONE
+            # LXD 5.0.2 has the field "state" but never fills it.
+            return _json({"state": "", "api_version": "1.0", "instance_type": "container", "location": location})
+        if path == "/1.0/devices":
+            return _json(_devices(container))
         if path == "/1.0/config":
-            return _json([f"/1.0/config/{key}" for key in sorted(config) if key.startswith("user.")])
+            return _json([f"/1.0/config/{key}" for key in sorted(config) if key.startswith(_READABLE)])
         if path.startswith("/1.0/config/"):
             return Response(_value(config, path.removeprefix("/1.0/config/")).encode(), 200, content_type=_RAW)
         if path == "/1.0/meta-data":
             own = config.get("user.meta-data", "")
-            text = f"#cloud-config\ninstance-id: {name}\nlocal-hostname: {name}\n{own}"
+            instance_id = cloud_init.instance_id(container)
+            text = f"#cloud-config\ninstance-id: {instance_id}\nlocal-hostname: {container.name}\n{own}"
             return Response(text.encode(), 200, content_type=_RAW)
         if path.startswith("/1.0/images/") and path.endswith("/export"):
             return await self._export(config, path.removeprefix("/1.0/images/").removesuffix("/export"))
@@ -191,17 +204,39 @@ class _Connection:
 
     async def _tell_events(self, request: h11.Request, headers: Mapping[str, str], query: str) -> None:
         """Changes of `user.*` keys and of devices, until the caller goes or the container ends."""
-        if headers.get("upgrade", "").lower() != "websocket":
-            raise _Refused(400, "events need a websocket")
         try:
-            asked = fields(query).get("type") or ",".join(TYPES)
+            types = frozenset((fields(query).get("type") or ",".join(TYPES)).split(","))
+        except Invalid as error:
+            raise _Refused(400, str(error)) from None
+        if headers.get("upgrade", "").lower() == "websocket":
+            await self._events_over_websocket(request, types)
+        else:
+            await self._events_as_stream(types)
+
+    async def _events_as_stream(self, types: frozenset[str]) -> None:
+        """Send one JSON object per line. As in LXD, the body is not chunked and ends with the connection."""
+        with self._live.guest.listen(types) as events, ungrouped():
+            await self._stream.send_all(_STREAM_HEAD)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._discard_until_closed, nursery.cancel_scope)
+                async for event in events:
+                    await self._stream.send_all(msgspec.json.encode(event) + b"\n")
+                nursery.cancel_scope.cancel()
+
+    async def _discard_until_closed(self, scope: trio.CancelScope) -> None:
+        while await self._stream.receive_some(_CHUNK):
+            await trio.lowlevel.checkpoint()
+        scope.cancel()
+
+    async def _events_over_websocket(self, request: h11.Request, types: frozenset[str]) -> None:
+        try:
             socket = wsproto.WSConnection(wsproto.ConnectionType.SERVER)
             # wsproto would decode the name of the host, which can be made to take long. Nobody asks for it.
             plain = [(b"host", b"lxd"), *(header for header in request.headers if header[0] != b"host")]
             socket.initiate_upgrade_connection(plain, request.target)
-        except (Invalid, wsproto.utilities.RemoteProtocolError, UnicodeError) as error:
+        except (wsproto.utilities.RemoteProtocolError, UnicodeError) as error:
             raise _Refused(400, str(error)) from None
-        with self._live.guest.listen(frozenset(asked.split(","))) as events:
+        with self._live.guest.listen(types) as events:
             await self._tell(socket, AcceptConnection())
             with ungrouped():  # Who has gone is no fault of ours, which would be logged.
                 async with trio.open_nursery() as nursery:
@@ -238,11 +273,20 @@ class _Connection:
 
 
 def _value(config: Mapping[str, str], key: str) -> str:
-    if not key.startswith("user."):
+    if not key.startswith(_READABLE):
         raise _Refused(403, "not authorized")
     if key not in config:
         raise _Refused(404, "not found")
     return config[key]
+
+
+def _devices(container: Expanded) -> Devices:
+    """Return the expanded devices. NICs include their generated MAC address, by which cloud-init identifies them."""
+    devices = {name: dict(device) for name, device in container.devices.items()}
+    for name, device in devices.items():
+        if device.get("type") == "nic" and (hwaddr := container.config.get(f"volatile.{name}.hwaddr")):
+            device.setdefault("hwaddr", hwaddr)
+    return devices
 
 
 def _text(status: int, words: str) -> Response:

@@ -157,6 +157,7 @@ BEYOND = (
     Extension("instance_snapshot_never", "proven"),
     Extension("snapshot_expiry", "proven"),
     Extension("snapshot_expiry_creation", "proven"),
+    Extension("cloud_init", "proven"),
 )
 EXTENSIONS = (*LEVEL, *BEYOND)
 ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]

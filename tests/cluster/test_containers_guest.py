@@ -3,6 +3,7 @@
 import hashlib
 import json
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from tests.harness.boxes import Box
 from tests.harness.daemons import Cluster, within
 
 pytestmark = pytest.mark.slow
+ABOUT = {"state": "", "api_version": "1.0", "instance_type": "container", "location": "m1"}
 
 
 @pytest.fixture(scope="module")
@@ -77,14 +79,35 @@ def make(cluster: Cluster, fingerprint: str) -> Iterator[Make]:
 def test_a_container_reads_its_own_keys(make: Make, privileged: str) -> None:
     box = make(user_a="1", user_b="two words", **{"user_meta-data": "extra: yes", "security_privileged": privileged})
     assert box.read("/") == ["/1.0"]
-    assert box.read("/1.0") == {"api_version": "1.0"}
+    assert box.read("/1.0") == ABOUT
     assert box.read("/1.0/config") == ["/1.0/config/user.a", "/1.0/config/user.b", "/1.0/config/user.meta-data"]
     assert box.ask("/1.0/config/user.b") == (200, b"two words")
-    expected = f"#cloud-config\ninstance-id: {box.name}\nlocal-hostname: {box.name}\nextra: yes"
+    instance_id = box.api.get(box.url)["config"]["volatile.cloud-init.instance-id"]
+    expected = f"#cloud-config\ninstance-id: {instance_id}\nlocal-hostname: {box.name}\nextra: yes"
     assert box.ask("/1.0/meta-data") == (200, expected.encode())
     assert box.ask("/1.0/config/user.none") == (404, b"not found\n")
     assert box.ask("/1.0/config/volatile.idmap.base") == (403, b"not authorized\n")
     assert box.ask("/1.0/containers") == (404, b"not found\n")
+
+
+@pytest.mark.extension("cloud_init")
+def test_a_container_reads_cloud_init_keys_and_devices(make: Make) -> None:
+    keys = {f"cloud-init.{name}": f"# {name}\n" for name in ("network-config", "user-data", "vendor-data")}
+    box = make(**keys)
+    assert box.read("/1.0/config") == [f"/1.0/config/{key}" for key in keys]
+    for key, value in keys.items():
+        assert box.ask(f"/1.0/config/{key}") == (200, value.encode())
+    assert box.ask("/1.0/config/cloud-init.none")[0] == 404
+    shown = box.api.get(box.url)
+    nic = shown["expanded_devices"]["eth0"] | {"hwaddr": shown["config"]["volatile.eth0.hwaddr"]}
+    assert box.read("/1.0/devices") == shown["expanded_devices"] | {"eth0": nic}
+
+    before = box.ask("/1.0/meta-data")
+    box.configure(**{"cloud-init.user-data": "other"})
+    assert box.ask("/1.0/meta-data") != before
+    # Containers of earlier releases have no ID either. Theirs must stay the name, or cloud-init would run again.
+    box.api.lxc("config", "unset", box.name, "volatile.cloud-init.instance-id")
+    assert f"\ninstance-id: {box.name}\n".encode() in box.ask("/1.0/meta-data")[1]
 
 
 @pytest.mark.extension("restrict_devlxd")
@@ -133,7 +156,7 @@ def test_the_socket_comes_and_goes_with_its_key(make: Make) -> None:
     box.api.put(f"{box.url}/state", {"action": "restart", "force": True})
     assert not box.has_socket()
     box.configure(security_devlxd="true")
-    assert box.read("/1.0") == {"api_version": "1.0"}
+    assert box.read("/1.0") == ABOUT
 
 
 def test_the_socket_answers_again_after_the_daemons_restart(make: Make, cluster: Cluster) -> None:
@@ -144,9 +167,11 @@ def test_the_socket_answers_again_after_the_daemons_restart(make: Make, cluster:
 
 
 @pytest.mark.extension("devlxd_events")
-def test_changes_of_keys_and_devices_are_told(make: Make) -> None:
+@pytest.mark.parametrize("websocket", [True, False], ids=["websocket", "stream"])
+def test_changes_of_keys_and_devices_are_told(make: Make, websocket: bool) -> None:
     box = make(user_a="1")
-    with guest.listen(box.pid, box.root) as events, guest.listen(box.pid, box.root, "?type=device") as devices:
+    listen = partial(guest.listen, box.pid, box.root, websocket=websocket)
+    with listen() as events, listen("?type=device") as devices:
         box.configure(user_a="2", limits_processes="100")
         event = next(events)
         assert event["type"] == "config" and "T" in event["timestamp"]

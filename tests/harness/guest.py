@@ -51,9 +51,9 @@ def send(pid: int, uid: int, data: bytes) -> bytes:
 
 
 @contextmanager
-def listen(pid: int, uid: int, query: str = "") -> Iterator[Iterator[dict[str, Any]]]:
+def listen(pid: int, uid: int, query: str = "", *, websocket: bool = True) -> Iterator[Iterator[dict[str, Any]]]:
     """The events that a process in the container gets; it listens when the block begins."""
-    with _child(pid, uid, "listen", f"/1.0/events{query}") as child:
+    with _child(pid, uid, "listen" if websocket else "stream", f"/1.0/events{query}") as child:
         assert child.stdout is not None
         try:
             assert child.stdout.readline() == b"listening\n"
@@ -162,6 +162,16 @@ def _listen(path: str) -> None:
                 print(event.data, flush=True)
 
 
+def _stream(path: str) -> None:
+    connection = _Sock("lxd")
+    connection.request("GET", path)
+    connection.sock.settimeout(None)
+    answer = connection.getresponse()
+    print("listening" if answer.status == 200 else answer.status, flush=True)
+    for line in answer:
+        print(line.decode(), end="", flush=True)
+
+
 def _hold(count: str) -> None:
     held = []
     with suppress(BlockingIOError):
@@ -191,4 +201,5 @@ def _give(words: str) -> None:
 
 
 if __name__ == "__main__":
-    {"ask": _ask, "send": _send, "listen": _listen, "hold": _hold, "give": _give}[sys.argv[1]](sys.argv[2])
+    commands = {"ask": _ask, "send": _send, "listen": _listen, "stream": _stream, "hold": _hold, "give": _give}
+    commands[sys.argv[1]](sys.argv[2])

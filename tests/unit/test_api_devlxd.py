@@ -79,3 +79,18 @@ async def test_who_pings_from_inside_a_container_and_reads_nothing_makes_no_nois
                     assert more
                     data = data[-100:] + more
         assert not [entry for entry in logged if entry["log_level"] == "error"]
+
+
+async def test_an_event_stream_ends_when_the_client_closes_it(tmp_path: Path) -> None:
+    """Otherwise clients that come and go would use up the connections of the container."""
+    async with alone(tmp_path) as site, inside(site, os.getpid()) as stream:
+        await stream.send_all(b"GET /1.0/events HTTP/1.1\r\nhost: l\r\n\r\n")
+        assert (await stream.receive_some(4096)).startswith(b"HTTP/1.1 200 ")
+        await stream.send_eof()
+        assert await stream.receive_some(4096) == b""
+
+
+async def test_a_server_outside_a_cluster_has_no_location(tmp_path: Path) -> None:
+    async with alone(tmp_path) as site, inside(site, os.getpid()) as stream:
+        await stream.send_all(b"GET /1.0 HTTP/1.0\r\n\r\n")
+        assert b'"location":"none"' in b"".join([chunk async for chunk in stream])
