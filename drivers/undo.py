@@ -9,8 +9,9 @@ from typing import Any, Self
 
 import trio
 
-_STEP_LIMIT = 60.0
-"""Seconds that one step may take: a host that hangs must not keep an operation open for ever."""
+_STEP_LIMIT = 1800.0
+"""Seconds that one step may take: a host that hangs must not keep an operation open for ever. A step may have to
+delete millions of files, after a large copy was cancelled."""
 
 
 class Undo:

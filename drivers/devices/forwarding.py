@@ -13,6 +13,7 @@ import msgspec
 from lxdnode.drivers.command import run
 from lxdnode.drivers.devices.forwarder import Forward
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.host.load import scaled_timeout
 from lxdnode.drivers.runtime.process import Process, start_time
 from lxdnode.drivers.runtime.reach import reach
 
@@ -29,7 +30,7 @@ async def start(forward: Forward, init: Process) -> None:
         raise DriverError("the container has ended")
     command = (sys.executable, "-P", "-m", _MODULE, str(init.pid), str(started))
     text = msgspec.json.encode(forward, enc_hook=str)  # Too long for an argument, when there are many ports.
-    output = await run(*command, stdin=text, timeout=_START_LIMIT, is_service=True)
+    output = await run(*command, stdin=text, timeout=scaled_timeout(_START_LIMIT), is_service=True)
     answer = msgspec.json.decode(output)
     if "error" in answer:
         raise DriverError(answer["error"])

@@ -14,6 +14,7 @@ from functools import cached_property
 from pathlib import Path
 
 from lxdnode.drivers.errors import DriverError
+from lxdnode.drivers.host.load import scaled_timeout
 from lxdnode.drivers.host.walk import upwards
 
 MOUNTS = Path("/sys/fs/cgroup")
@@ -273,7 +274,7 @@ def remove(layout: Layout, names: Iterable[str]) -> None:
     last processes of an aborted start end (version 1 has no event for that). DriverError.
 
     liblxc refuses a start while one of its groups is there (measured: every start after an aborted one failed)."""
-    deadline = time.monotonic() + _EMPTY_LIMIT
+    deadline = time.monotonic() + scaled_timeout(_EMPTY_LIMIT)
     for top in (mount / name for name in names for mount in layout.mounts()):
         if top.is_dir():
             _remove_below(top, deadline)

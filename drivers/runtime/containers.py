@@ -20,6 +20,7 @@ import trio
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host.cgroup import Groups, Layout, remove
+from lxdnode.drivers.host.load import scaled_timeout
 from lxdnode.drivers.runtime import checkpoint, precopy
 from lxdnode.drivers.runtime.configure import PAYLOAD, Configuration, group_names, render
 from lxdnode.drivers.runtime.criu_images import Pages
@@ -97,24 +98,27 @@ class Running:
         return "stop"
 
     async def kill(self) -> None:
-        """Ends it at once, frozen or not. DriverError when it is still there after 30 s."""
+        """Ends it at once, frozen or not. DriverError when it is still there after 30 s, or more on a busy host."""
         self.init.signal(signal.SIGKILL)
         if self.groups.frozen:  # A frozen process does not die before it is thawed; it dies, and does not run.
             with contextlib.suppress(DriverError):  # It may have died already.
                 await self._ask_to_freeze(False)
-        with trio.move_on_after(_KILL_LIMIT):
+        limit = scaled_timeout(_KILL_LIMIT)
+        with trio.move_on_after(limit):
             with trio.move_on_after(_KILL_PATIENCE):
                 await self.init.wait()
             if self.init.alive:
                 await self._kill_others()
             await self._await_init()
-            with trio.move_on_after(_KILL_PATIENCE):
+            with trio.move_on_after(min(scaled_timeout(_KILL_PATIENCE), limit / 2)):  # It runs the stop hooks.
                 await self.monitor.wait()
             # Any account of the host can hold it up by an open connection that it sends to its socket.
             self.monitor.signal(signal.SIGKILL)
             await self.monitor.wait()
             return
-        raise DriverError(f"Container {self.name} cannot be killed: init {self.init.pid} has not ended in 30 seconds")
+        raise DriverError(
+            f"Container {self.name} cannot be killed: init {self.init.pid} has not ended in {limit:.0f} seconds"
+        )
 
     async def _kill_others(self) -> None:
         """The kernel does so only when init has closed its files, which any of them can hold up."""
@@ -157,7 +161,7 @@ class Running:
         """Asks until it is so, or the time is over. Version 1 has no event for it. It also looks at each process only
         when it is asked, and misses one that is on its way into `vfork`."""
         pauses = iter(_FREEZE_PAUSES)
-        with trio.move_on_after(_FREEZE_LIMIT):
+        with trio.move_on_after(scaled_timeout(_FREEZE_LIMIT)):
             await self._ask_to_freeze(frozen)
             while self.groups.frozen != frozen:
                 await trio.sleep(next(pauses, _FREEZE_PAUSES[-1]))

@@ -5,7 +5,7 @@ Owns dialling and the pins; refuses to decide who is a member (the documents do)
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 
 import trio
@@ -13,6 +13,7 @@ from OpenSSL import SSL
 from OpenSSL.crypto import FILETYPE_ASN1, X509, dump_certificate
 
 from lxdnode.node.errors import Unavailable
+from lxdnode.node.members.members import REACHABLE
 from lxdnode.node.members.records import MEMBERS
 from lxdnode.node.members.rules import find_member, name_of, pins
 from lxdnode.node.store.documents import View
@@ -22,7 +23,7 @@ from lxdnode.node.wire.fingerprint import fingerprint_of
 from lxdnode.node.wire.http import Answer, Exchange, request
 from lxdnode.node.wire.keepalive import notice_death
 from lxdnode.node.wire.tls import TLSStream
-from lxdnode.node.wire.waiting import ungrouped
+from lxdnode.node.wire.waiting import ungrouped, unless
 from lxdnode.node.wire.wrapped import Wrapped
 from lxdnode.raft.membership import is_removed
 
@@ -35,6 +36,8 @@ AWAY = 4.0
 """Seconds without a word from a member after which what it was asked is given up: forty heartbeats."""
 _LOOK_AGAIN = 0.5
 """Seconds before one that is away already is given up: a leader that is new has not heard anybody yet."""
+_QUERY_LIMIT = 120.0
+"""Seconds after which a query fails although the member still sends heartbeats."""
 
 
 class Peers:
@@ -98,6 +101,25 @@ class Peers:
         """A request to a member with a JSON body, and its whole answer."""
         async with self.connected(number) as stream:
             return await request(stream, method, path, body, headers)
+
+    async def query(self, number: int, path: str) -> Answer:
+        """Send a GET request to a member, and wait for the response while the member sends heartbeats.
+
+        A fixed deadline cannot tell a dead member from one that has many containers or little CPU time.
+
+        Raises:
+            Unavailable: The member is unreachable, or has not responded in two minutes.
+        """
+        with trio.move_on_after(_QUERY_LIMIT):
+            answer = await unless(partial(self.request, number, "GET", path), partial(self._wait_unreachable, number))
+            if answer is not None:
+                return answer
+        raise Unavailable(f"Member {name_of(self._store.view(), number)} has not responded to GET {path}")
+
+    async def _wait_unreachable(self, number: int) -> None:
+        await trio.sleep(REACHABLE)
+        while (left := REACHABLE - self._age(number)) > 0:  # noqa: ASYNC110 - missing heartbeats cause no event
+            await trio.sleep(max(left, 0.01))
 
     async def wait_away(self, number: int) -> None:
         """Returns once a member has not been heard for some seconds: it is stopped, or its network is, and TCP does not

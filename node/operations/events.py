@@ -21,8 +21,9 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 
 TYPES = ("logging", "operation", "lifecycle")
-QUEUE = 1024
-"""Messages that a listener may be behind before it is closed: an operation's end must not be missing in between."""
+QUEUE = 16384
+"""Messages that a listener may be behind before it is closed: an operation's end must not be missing in between.
+`lxc stop --all` causes about ten messages per container at once. All listeners share the texts."""
 _LEVELS = {"debug": "dbug", "info": "info", "warning": "warn", "error": "eror", "exception": "eror", "critical": "crit"}
 _encoder = msgspec.json.Encoder()
 

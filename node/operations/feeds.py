@@ -29,7 +29,6 @@ LINGER = 60.0
 """Seconds that feeds stay after the last client has gone: the next `lxc` command comes soon."""
 READY_LIMIT = 5.0
 """Seconds that a 202 waits for the feed of its member."""
-_ASK_LIMIT = 2.0
 _ACCEPT_LIMIT = 4.0
 """Seconds in which a member must accept a feed. One that has just started lets it wait for three."""
 _PING_EVERY, _PONG_LIMIT = 5.0, 10.0
@@ -70,13 +69,12 @@ class Feeds:
                 await self._feed(number).live.wait()
 
     async def operations(self) -> list[dict[str, Any]]:
-        """The operations of the other members that answer within 2 s, as objects."""
+        """The operations of the other members that are reachable, as objects."""
         found: list[dict[str, Any]] = []
 
         async def ask(number: int) -> None:
             try:
-                with trio.move_on_after(_ASK_LIMIT):
-                    found.extend(await self._operations_of(number))
+                found.extend(await self._operations_of(number))
             except NodeError as error:
                 logger.info("operations of a member are left out", member=number, error=str(error))
 
@@ -197,7 +195,7 @@ class Feeds:
         self._events.pass_on(number, "operation", operation["updated_at"].isoformat(), operation)
 
     async def _operations_of(self, number: int) -> list[dict[str, Any]]:
-        answer = await self._peers.request(number, "GET", "/1.0/operations?recursion=1")
+        answer = await self._peers.query(number, "/1.0/operations?recursion=1")
         return [operation for of_status in answer.metadata().values() for operation in of_status]
 
 

@@ -8,8 +8,6 @@ from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from pathlib import Path
 
-import trio
-
 from lxdnode.drivers.images.unpack import unpack
 from lxdnode.drivers.storage.base import POOLS as POOLS_FOLDER
 from lxdnode.drivers.storage.base import ImageContent, Kind, Still, Volume, root_of
@@ -36,9 +34,6 @@ from lxdnode.node.storage.volume_copies import VolumeCopies
 from lxdnode.node.storage.volume_migrations import VolumeMigrations
 from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.documents import Draft, View
-
-_ASK_LIMIT = 2.0
-"""Seconds in which another member is to say what unknown data it has."""
 
 
 class Unpacked:
@@ -170,8 +165,8 @@ class Storage(Pools):
                 )
 
     async def _unknown_of(self, number: int) -> list[str]:
-        with trio.move_on_after(_ASK_LIMIT), suppress(NodeError):
-            answer = await self._node.peers.request(number, "GET", "/internal/cluster/status")
+        with suppress(NodeError):
+            answer = await self._node.peers.query(number, "/internal/cluster/status")
             return list(answer.metadata()["unknown"])
         return []
 

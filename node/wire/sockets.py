@@ -9,6 +9,7 @@ from typing import Protocol
 
 import trio
 
+from lxdnode.drivers.host.load import scaled_timeout
 from lxdnode.node.errors import NodeError
 
 CHUNK = 64 * 2**10
@@ -63,7 +64,7 @@ class Sockets:
     async def join(self, *names: str) -> list[Socket]:
         """The sockets of those names, once a client has connected them all. NodeError with LXD's words when it leaves
         one out: nobody would ever end the operation."""
-        with trio.move_on_after(_JOIN_LIMIT):
+        with trio.move_on_after(scaled_timeout(_JOIN_LIMIT)):
             return [await self.get(name) for name in names]
         raise NodeError("Timed out waiting for websockets to connect")
 
