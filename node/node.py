@@ -3,8 +3,8 @@
 Refuses to know what is built on it: networks, storage, images, containers and the cluster (`parts.py`)."""
 
 import re
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -35,6 +35,7 @@ class Locks:
     def __init__(self) -> None:
         self._locks: dict[str, trio.Lock] = {}
         self._holders: dict[str, str] = {}
+        self._pins: list[tuple[str, str]] = []
 
     @asynccontextmanager
     async def hold(self, id: str, what: str) -> AsyncIterator[None]:
@@ -50,6 +51,19 @@ class Locks:
         finally:
             if not lock.locked() and not lock.statistics().tasks_waiting:
                 self._locks.pop(id, None)
+
+    @contextmanager
+    def pin(self, id: str, what: str) -> Iterator[None]:
+        """Record that work reads an object's data without holding its lock. Several pins can exist at once."""
+        self._pins.append((id, what))
+        try:
+            yield
+        finally:
+            self._pins.remove((id, what))
+
+    def pinned_by(self, id: str) -> str | None:
+        """Return the name of the work that has pinned an object, or None."""
+        return next((what for pinned, what in self._pins if pinned == id), None)
 
     @property
     def is_any_object_held(self) -> bool:

@@ -50,7 +50,13 @@ async def create_backup(call: Call) -> Response:
     )
     resources = {"containers": [quoted_url(here.name)], "backups": [f"/1.0/backups/{quote(backup.name, safe='')}"]}
     create, author, compressor = call.parts.containers.backups.create, call.caller.author, body.compression_algorithm
-    return _begin(call, "Backing up container", resources, lambda _op: create(here.id, backup, author, compressor))
+    return _begin(
+        call,
+        "Backing up container",
+        resources,
+        lambda _op: create(here.id, backup, author, compressor),
+        deferred_cancel=True,
+    )
 
 
 @route("GET", f"{_PATH}/<backup>", extension=_EXTENSION, answer=Backup)
@@ -99,10 +105,19 @@ async def export_backup(call: Call) -> Response:
 
 
 def _begin(
-    call: Call, description: str, resources: dict[str, list[str]], run: Callable[[Any], Awaitable[None]]
+    call: Call,
+    description: str,
+    resources: dict[str, list[str]],
+    run: Callable[[Any], Awaitable[None]],
+    deferred_cancel: bool = False,
 ) -> Response:
     return operation(
         call.node.operations.create(
-            kind="task", description=description, resources=resources, run=run, author=call.caller.author
+            kind="task",
+            description=description,
+            resources=resources,
+            run=run,
+            deferred_cancel=deferred_cancel,
+            author=call.caller.author,
         )
     )

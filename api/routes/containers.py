@@ -35,6 +35,7 @@ from lxdnode.node.containers.moves import rules as move_rules
 from lxdnode.node.containers.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import Forbidden, Invalid, NodeError
+from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.documents import View
@@ -108,7 +109,7 @@ async def create_container(call: Call) -> Response:
         if body.start:
             await parts.containers.start(id)
 
-    return begin(call, "Creating container", wanted.name, create, *origin.resources)
+    return begin(call, "Creating container", wanted.name, create, *origin.resources, deferred_cancel=True)
 
 
 async def _import(call: Call) -> Response:
@@ -128,7 +129,7 @@ async def _import(call: Call) -> Response:
     async def restore(operation: Operation) -> None:
         await tarballs.restore(call.node, call.parts.containers, tarball, operation.id, call.caller.author, wish)
 
-    return begin(call, "Restoring backup", wish.name or tarball.index.name, restore)
+    return begin(call, "Restoring backup", wish.name or tarball.index.name, restore, deferred_cancel=True)
 
 
 @route("GET", "/1.0/containers/<name>", answer=Container)
@@ -237,10 +238,11 @@ def _change_pool(call: Call, here: Expanded, body: ContainerPost) -> Response:
     async def move(operation: Operation) -> None:
         if pool != here.container.pool:
             await own.moves.change_pool(here.id, pool, operation.id, author, container_only=alone)
+        point_of_no_return()
         if name != here.name:
             await own.rename(here.id, name, author)
 
-    return begin(call, "Moving container", here.name, move)
+    return begin(call, "Moving container", here.name, move, deferred_cancel=True)
 
 
 def _check_movable(view: View, here: Expanded, name: str, live: bool = False) -> None:
@@ -275,7 +277,11 @@ def _move(call: Call, here: Expanded, name: str, live: bool) -> Response:
     _check_movable(view, here, name, live)
     send = call.parts.containers.moves.send
     return begin(
-        call, "Moving container", here.name, lambda op: send(here.id, target, name, op.id, author, with_processes=live)
+        call,
+        "Moving container",
+        here.name,
+        lambda op: send(here.id, target, name, op.id, author, with_processes=live),
+        deferred_cancel=True,
     )
 
 
@@ -371,12 +377,24 @@ def quoted_url(name: str) -> str:
     return f"/1.0/containers/{quote(name)}"
 
 
-def begin(call: Call, description: str, name: str, run: Callable[[Any], Awaitable[None]], *more: str) -> Response:
-    """202 with an operation on a container (and on others)."""
+def begin(
+    call: Call,
+    description: str,
+    name: str,
+    run: Callable[[Any], Awaitable[None]],
+    *more: str,
+    deferred_cancel: bool = False,
+) -> Response:
+    """202 with an operation on a container (and on others). `deferred_cancel`: see `Operations.create`."""
     resources = {"containers": [quoted_url(name), *(quoted_url(one) for one in more)]}
     return operation(
         call.node.operations.create(
-            kind="task", description=description, resources=resources, run=run, author=call.caller.author
+            kind="task",
+            description=description,
+            resources=resources,
+            run=run,
+            deferred_cancel=deferred_cancel,
+            author=call.caller.author,
         )
     )
 

@@ -27,6 +27,7 @@ from lxdnode.node.images.images import Upload
 from lxdnode.node.images.records import USES, Remote, Use
 from lxdnode.node.images.records import Image as Record
 from lxdnode.node.images.servers import is_fingerprint
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.store.documents import Draft, View
 from lxdnode.node.version import VERSION
@@ -114,7 +115,7 @@ def _import(call: Call, incoming: Incoming, wanted: Upload | Invalid, token: Ope
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)} | secret)
 
     return call.node.operations.create(
-        kind="task", description=DOWNLOADING, run=run, metadata=secret or None, author=author
+        kind="task", description=DOWNLOADING, run=run, metadata=secret or None, deferred_cancel=True, author=author
     )
 
 
@@ -151,9 +152,10 @@ def _download(call: Call, body: ImagesPost) -> Operation:
     kept = Kept(auto_update=body.auto_update, public=body.public, is_recorded=body.source.type == "url")
 
     async def run(operation: Operation) -> None:
-        with operation.interruptible():
+        with interruptible():
             remote, report = await _remote(call, body.source), operation.progress("download_progress")
             fingerprint = await call.parts.downloads.get(remote, author, report, kept, secret=secret)
+        point_of_no_return()
         size = await images.amend(
             fingerprint,
             author,
@@ -165,7 +167,9 @@ def _download(call: Call, body: ImagesPost) -> Operation:
         )
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)})
 
-    return call.node.operations.create(kind="task", description=DOWNLOADING, run=run, author=author)
+    return call.node.operations.create(
+        kind="task", description=DOWNLOADING, run=run, deferred_cancel=True, author=author
+    )
 
 
 async def _remote(call: Call, source: Asked) -> Remote:
@@ -201,7 +205,9 @@ def _publish(call: Call, body: ImagesPost) -> Operation:
             )
         operation.update(metadata={"fingerprint": fingerprint, "size": str(size)})
 
-    return call.node.operations.create(kind="task", description=DOWNLOADING, run=run, author=author)
+    return call.node.operations.create(
+        kind="task", description=DOWNLOADING, run=run, deferred_cancel=True, author=author
+    )
 
 
 def _check_source(source: Asked) -> None:
@@ -283,7 +289,7 @@ async def push_image(call: Call) -> Response:
     resources, author = {"images": [_url(fingerprint)]}, call.caller.author
     return operation(
         call.node.operations.create(
-            kind="task", description="Sending image", resources=resources, run=run, author=author
+            kind="task", description="Sending image", resources=resources, run=run, cancel=True, author=author
         )
     )
 

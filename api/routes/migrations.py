@@ -176,8 +176,8 @@ def receive_volume(call: Call, source: Origin, target: volume_copies.Target) -> 
     """202 with the operation that makes a custom volume of what another server sends."""
     receive = call.parts.storage.migrations.receive
 
-    async def work(operation: Operation, sockets: Named, report: Report) -> None:
-        await receive(target, sockets, report, operation.interruptible)
+    async def work(_operation: Operation, sockets: Named, report: Report) -> None:
+        await receive(target, sockets, report)
 
     description = "Creating storage volume" if source.mode == "push" else "Copying storage volume"
     return _receive(call, description, None, work, source)
@@ -238,6 +238,7 @@ def _begin(
         sockets=sockets,
         run=run,
         cancel=cancel,
+        deferred_cancel=not cancel,  # A source can stop anywhere, while a sink has to roll back.
         author=call.caller.author,
         caller=call.caller,
     )

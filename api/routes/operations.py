@@ -11,10 +11,12 @@ from lxdnode.api.responses import empty, sync
 from lxdnode.api.route import route
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 from lxdnode.node.members.rules import find_member
-from lxdnode.node.operations.operations import RUNNING, lost, parse_id
+from lxdnode.node.operations.operations import RUNNING, SUCCESS, lost, parse_id
 from lxdnode.node.wire.sockets import CONTROL, NO_SECRET
 
 _NUMBER = re.compile(r"-?[0-9]{1,9}")
+_ROLLBACK_WAIT = 10.0
+"""Seconds that a cancellation request waits for the rollback, which then continues in the background."""
 
 
 @route("GET", "/1.0/operations")
@@ -32,16 +34,21 @@ async def list_operations(call: Call) -> Response:
 
 @route("GET", "/1.0/operations/<id>")
 async def show_operation(call: Call) -> Response:
-    """One operation; for KEPT seconds after its end."""
+    """One operation, also after its end for as long as its result is kept."""
     return _elsewhere(call) or sync(call.node.operations.get(call.arguments["id"]).render())
 
 
-@route("DELETE", "/1.0/operations/<id>")
+@route("DELETE", "/1.0/operations/<id>", long=True)
 async def cancel_operation(call: Call) -> Response:
     """Interrupts the work, or withdraws a token."""
     if elsewhere := _elsewhere(call):
         return elsewhere
-    call.node.operations.get(call.arguments["id"]).cancel()
+    operation = call.node.operations.get(call.arguments["id"])
+    operation.cancel()
+    # `lxc` exits on this response, and its user may repeat the command at once.
+    await operation.wait(_ROLLBACK_WAIT)
+    if operation.status == SUCCESS:
+        raise Invalid("The operation completed before it could be cancelled")
     return empty()
 
 
@@ -70,9 +77,9 @@ async def connect_operation(call: Call) -> None:
         operation = call.node.operations.get(call.arguments["id"])
     except NotFound:
         raise NotFound if secret else Invalid(NO_SECRET) from None
-    if operation.sockets is None:
+    if operation.kind != "websocket":
         raise NodeError("Only websocket operations can be connected")
-    if operation.status != RUNNING:
+    if operation.status != RUNNING or operation.sockets is None:
         raise NodeError("Only running operations can be connected")
     name = operation.sockets.check(secret)
     operation.sockets.count(name)

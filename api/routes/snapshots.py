@@ -48,7 +48,7 @@ async def create_snapshot(call: Call) -> Response:
         made = f"{INSTANCES}/{quote(here.name)}/snapshots/{quote(name, safe='')}"
         operation.update(resources={**(operation.resources or {}), "instances_snapshots": [made]})
 
-    return begin(call, "Snapshotting container", here.name, create)
+    return begin(call, "Snapshotting container", here.name, create, deferred_cancel=not body.stateful)
 
 
 @route("GET", f"{_PATH}/<snapshot>", answer=Snapshot)

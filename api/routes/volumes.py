@@ -85,7 +85,9 @@ def _copy(call: Call, asked: VolumeSource, target: Target) -> Operation:
     async def run(_operation: Operation) -> None:
         await copies.copy(source, target)
 
-    return call.node.operations.create(kind="task", description="Copying storage volume", run=run, author=author)
+    return call.node.operations.create(
+        kind="task", description="Copying storage volume", run=run, deferred_cancel=True, author=author
+    )
 
 
 @route("GET", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, answer=Volume)
@@ -164,7 +166,9 @@ def _move(call: Call, id: str, body: VolumePost) -> Operation:
     async def run(_operation: Operation) -> None:
         await copies.move(id, body.pool, body.name, author)
 
-    return call.node.operations.create(kind="task", description="Moving storage volume", run=run, author=author)
+    return call.node.operations.create(
+        kind="task", description="Moving storage volume", run=run, deferred_cancel=True, author=author
+    )
 
 
 @route("DELETE", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True)

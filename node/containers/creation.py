@@ -23,6 +23,7 @@ from lxdnode.node.images.downloads import Downloads
 from lxdnode.node.images.records import IMAGES, Remote
 from lxdnode.node.members import rules as member_rules
 from lxdnode.node.node import Node
+from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.operations.operations import Operation
 from lxdnode.node.store.documents import View
 
@@ -144,7 +145,7 @@ async def create(
 ) -> str:
     """Makes it, of an image that is downloaded before if need be; returns its id."""
     if isinstance(origin, RemoteImage):
-        with operation.interruptible():
+        with interruptible():
             report = operation.progress("download_progress")
             fingerprint = await downloads.for_container(origin.source, author, report, secret=origin.secret)
         origin = _image(node.store.view(), fingerprint)

@@ -4,7 +4,7 @@ Owns the intents that a daemon which comes back after a crash finishes or undoes
 refuses to touch documents."""
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -26,6 +26,7 @@ from lxdnode.node.containers.source import Origin
 from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError
 from lxdnode.node.node import Node
+from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.storage.storage import Storage
 
 
@@ -59,7 +60,8 @@ class Data:
             raise NodeError(
                 f"Data of an unknown container {found.name} are in the way: move {driver.place(volume)} away"
             )
-        came = await _snapshots(origin, container.pool)
+        with interruptible():
+            came = await _snapshots(origin, container.pool)
         snapshots = tuple(snapshot.name for snapshot in came)
         for snapshot in snapshots:
             await self._storage.snapshots.check_free(container.pool, found.name, snapshot)
@@ -69,7 +71,9 @@ class Data:
         async with Undo() as undo:
             undo.add("remove the intent", self.forget_intent, found.id)
             undo.add(f"remove {volume}", self.remove, container, snapshots)
-            await self._fill(found, origin)
+            # An image may be unpacked into a cached volume first, which takes transactions and serves others too.
+            with nullcontext() if isinstance(origin, source.Image) else interruptible():
+                await self._fill(found, origin)
             if root_size(found):  # A new volume has no limit that would have to be lifted.
                 await self.limit(found)
         return came

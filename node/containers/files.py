@@ -26,6 +26,8 @@ def check_kept(node: Node, runner: Runner, found: Expanded) -> None:
     """NodeError when what is written into the files of a container, as it was `found`, may not come along where it
     moves to. Of one that runs on, all that differs is sent later. Ask afterwards, and before: a change fails a move."""
     old, new, live = found.container, node.store.view().get(CONTAINERS, found.id), runner.live(found.id)
-    has_stayed = new is not None and (new.member, new.pool) == (old.member, old.pool)
-    if not has_stayed or (new and new.phase == "moving" and (live is None or live.is_frozen)):
+    if new is None or new.phase == "deleting":
+        raise NodeError(f"Cannot write to container {found.name}: it has been deleted")
+    has_stayed = (new.member, new.pool) == (old.member, old.pool)
+    if not has_stayed or (new.phase == "moving" and (live is None or live.is_frozen)):
         raise NodeError(f"Container {found.name} is on its way to another place: write this again once it is there")

@@ -4,7 +4,7 @@ Owns the order of the work on one container (one action at a time) and its undo;
 processes to `running/runner.py`, files and the intents of work on them to `data.py`, and documents to `rules.py`."""
 
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -29,6 +29,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.images.images import Images
 from lxdnode.node.networks.networks import Networks
 from lxdnode.node.node import Node
+from lxdnode.node.operations.cancellation import point_of_no_return
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
 
@@ -40,6 +41,11 @@ _COPYING = {"snapshot", "copy", "backup", "migrate", "publish", SCHEDULED}
 """Work that reads the files of a container, which may run meanwhile."""
 _WAITING = {"update", "delete a snapshot", "rename a snapshot"}
 """Other work that waits for a quorum which has gone, while a container runs."""
+_LONG = _COPYING | {"move", "restore", "stop", "restart"}
+"""Work whose duration depends on the amount of data, on another server or on the guest."""
+_LOCK_PATIENCE = 10.0
+"""Seconds that a short operation waits for a long one. Snapshots and copies of small containers end within it."""
+_STATE_CHANGES = {"start", "stop", "restart", "freeze", "unfreeze"}
 
 
 class Lifecycle:
@@ -77,6 +83,7 @@ class Lifecycle:
                 undo.add("remove the intent", self.data.forget_intent, id)
                 came = [snapshot.name for snapshot in snapshots]
                 undo.add(f"remove the volumes of {wanted.name}", self.data.remove, container, came)
+                point_of_no_return()
                 volatile = origin.sink.volatile if isinstance(origin, Migration) else {}
                 await self._node.store.transact(
                     lambda draft: rules.confirm(draft, id, snapshots, volatile),
@@ -113,7 +120,7 @@ class Lifecycle:
             rules.update(draft, id, self.host, **change(old))
             return old, expand(draft, id)
 
-        async with self._node.locks.hold(id, "update"), self.runner.alone(id):
+        async with self.queued(id, "update"), self.runner.alone(id):
             await self._check_raw(found := self._get(id), change)
             name, store = found.name, self._node.store
             with self.data.resizing(found, change(found)):
@@ -301,8 +308,20 @@ class Lifecycle:
         (drivers/storage/tree.py). A snapshot, copy or backup has its files as they are then."""
         self.transfers.break_off(id)
         await self._end(id, live, timeout=0, force=True)
-        async with self._node.locks.hold(id, "stop"):
-            await self._delete_ephemeral(id)
+        is_idle = trio.Event()
+        self.runner.look_after(self._finish_stop, id, is_idle)
+        with trio.move_on_after(_LOCK_PATIENCE):  # `lxc delete --force` deletes next, which needs the lock.
+            await is_idle.wait()
+
+    async def _finish_stop(self, id: str, done: trio.Event) -> None:
+        """Wait for the work during which a container was killed, then delete the container if it is ephemeral."""
+        try:
+            async with self._node.locks.hold(id, "stop"):
+                if self.runner.live(id) is None and self._node.store.view().get(CONTAINERS, id) is not None:
+                    await self._delete_ephemeral(id)
+        except Exception as error:  # No client waits for this, and the next daemon tries again.
+            logger.error("ephemeral container was not deleted", container=self.runner.reports.name(id), exc_info=error)
+        done.set()
 
     async def _store(self, id: str, live: Live) -> None:
         """Ends a container whose processes are stored. When they cannot be, they go on."""
@@ -393,9 +412,36 @@ class Lifecycle:
                 async with self._node.locks.hold(id, what):
                     pass
         if (holder := self._node.locks.holder(id)) is not None:
-            raise NodeError(f"Container is busy running a {holder} operation")
+            raise _busy(holder)
+        if what not in _STATE_CHANGES:
+            self.check_not_pinned(id)
         if self._get(id).container.phase == "moving":
-            raise NodeError("Container is busy running a move operation")
+            raise _busy("move")
         async with self._node.locks.hold(id, what):
             await self.renames.take_back(id)
             yield
+
+    @asynccontextmanager
+    async def queued(self, id: str, what: str) -> AsyncIterator[None]:
+        """Hold a container for a short operation, after the work that holds it now.
+
+        Raises:
+            NodeError: Long work still holds the container after `_LOCK_PATIENCE` seconds.
+        """
+        async with AsyncExitStack() as stack:
+            while True:
+                with trio.move_on_after(_LOCK_PATIENCE):
+                    await stack.enter_async_context(self._node.locks.hold(id, what))
+                    break
+                if (holder := self._node.locks.holder(id)) in _LONG:
+                    raise _busy(holder)
+            yield
+
+    def check_not_pinned(self, id: str) -> None:
+        """Raise NodeError while work, such as the export of a running container, reads a container's snapshots."""
+        if (reader := self._node.locks.pinned_by(id)) is not None:
+            raise _busy(reader)
+
+
+def _busy(work: str) -> NodeError:
+    return NodeError(f"Container is busy running a {work} operation")

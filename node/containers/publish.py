@@ -5,6 +5,7 @@ Owns LXD's refusals and what becomes of the container's own metadata; refuses to
 import platform
 import time
 from collections.abc import Mapping
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -26,6 +27,7 @@ from lxdnode.node.images import rules
 from lxdnode.node.images.files import Incoming
 from lxdnode.node.images.images import Images, Upload
 from lxdnode.node.node import Node
+from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import View
 
@@ -53,7 +55,10 @@ async def publish(
     with LXD's words."""
     container, _, snapshot = source.name.partition("/")
     id, _container = node.store.view().named(CONTAINERS, container)
-    async with node.locks.hold("publish", source.name), node.locks.hold(id, "publish"):
+    async with AsyncExitStack() as locks:
+        with interruptible():
+            await locks.enter_async_context(node.locks.hold("publish", source.name))
+            await locks.enter_async_context(node.locks.hold(id, "publish"))
         if not snapshot:
             check_owners(node.notes, id)
         found = _find(node.store.view(), id, snapshot)
@@ -62,7 +67,10 @@ async def publish(
         try:
             async with storage.mounted(found.container.pool, found.name) as volume:
                 text = await trio.to_thread.run_sync(_metadata, volume, found, source.properties)
-                await pack(volume, text, compressor, lambda block: incoming.write("metadata", block), shifted=shifted)
+                with interruptible():
+                    await pack(
+                        volume, text, compressor, lambda block: incoming.write("metadata", block), shifted=shifted
+                    )
             await incoming.finish()
         except DriverError as error:
             raise NodeError(str(error)) from None

@@ -20,6 +20,7 @@ from lxdnode.node.images.description import check_whole, describe
 from lxdnode.node.images.files import PARTS, Files, Incoming, files_of, remove, sweep
 from lxdnode.node.images.records import IMAGES, Image
 from lxdnode.node.node import Node
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.reconcile.loop import Reconciler
 from lxdnode.node.store.documents import Draft, View
 
@@ -104,7 +105,9 @@ class Images:
         incoming.check(wanted.expected)
         fingerprint, image = incoming.fingerprint, await describe(files)
         if wanted.expected or files.rootfs:  # Who has cut it need not be who has made it.
-            await check_whole(files)
+            with interruptible():
+                await check_whole(files)
+        point_of_no_return()
         created_at, expires_at = wanted.times or (image.created_at, image.expires_at)
         image = msgspec.structs.replace(
             image,

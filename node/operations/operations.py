@@ -5,9 +5,10 @@ Owns their ids, life and rendering; refuses to know what the work is, and to try
 import hashlib
 import secrets
 import uuid
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Literal
 
 import structlog
@@ -15,13 +16,19 @@ import trio
 
 from lxdnode.node.errors import Invalid, NotFound, Unavailable, cause, is_fault, words_of
 from lxdnode.node.members.callers import Caller, asking
+from lxdnode.node.operations import cancellation
 from lxdnode.node.store.store import in_doubt
 from lxdnode.node.wire.sockets import Sockets, new_secret
 
 logger = structlog.get_logger(__name__)
 
 KEPT = 5.0
-"""Seconds that a final operation can still be read."""
+"""Seconds that a finished operation is still listed, as in LXD."""
+RESULTS_BUDGET = 8 << 20
+"""Bytes of finished operations that can still be read by ID, about 3000 of them. A client that waits for hundreds of
+operations fetches some results long after their end."""
+_RESULT_OVERHEAD = 2048
+"""Estimated bytes of an operation's objects, in addition to its texts."""
 PENDING, RUNNING, CANCELLING, SUCCESS, FAILURE, CANCELLED = 105, 103, 104, 200, 400, 401
 STATUSES = {
     PENDING: "Pending",
@@ -72,9 +79,8 @@ class Operation:
         self.status = PENDING
         self.err = ""
         self.created_at = self.updated_at = datetime.now(UTC)
-        self._cancellable = may_cancel
+        self._cancellation = cancellation.Cancellation(may_cancel)
         self._publish = publish
-        self._scope = trio.CancelScope()
         self._final = trio.Event()
 
     @property
@@ -90,7 +96,7 @@ class Operation:
     @property
     def may_cancel(self) -> bool:
         """Tokens always; work only while it runs and can be interrupted."""
-        return self.kind == "token" or (self._cancellable and not self.is_final)
+        return self.kind == "token" or (self._cancellation.allowed and not self.is_final)
 
     def has_secret(self, secret: str) -> bool:
         """Whether a text is the secret in its metadata, by which strangers take part in it."""
@@ -144,32 +150,27 @@ class Operation:
             raise Invalid("This operation can't be cancelled")
         self.status = CANCELLING
         self._publish(self)
-        self._scope.cancel()
-
-    @contextmanager
-    def interruptible(self) -> Iterator[None]:
-        """A client may interrupt the work while the block runs, which then undoes what it did."""
-        self._cancellable = True
-        try:
-            yield
-        finally:
-            self._cancellable = False
+        self._cancellation.request()
 
     async def perform(self, run: Run | None) -> None:
         """Runs the work to its end. Never raises but Cancelled: a failure becomes `err`."""
         asking.set(self.author)
         in_doubt.set(lambda error: self._end(FAILURE, str(error)))
+        cancellation.current.set(self._cancellation)
         try:
-            with self._scope:
-                if run is None:
-                    # A token has no work: it waits to be cancelled.
-                    await trio.sleep_forever()
-                else:
-                    await run(self)
-            self._end(CANCELLED if self.status == CANCELLING else SUCCESS)
+            await (run or _until_cancelled)(self)
+            self._end(SUCCESS)
             logger.info("operation ended", **self._summary())
         except Exception as error:
             found = cause(error)
+            # By status, not by type: the work may have wrapped the exception in its own.
+            if self.status == CANCELLING and not is_fault(found):
+                # Clients take an empty `err` for success, and `lxc move` would then delete the source.
+                self._end(CANCELLED, "" if self.kind == "token" else cancellation.CANCELLED_MESSAGE)
+                logger.info("operation cancelled", **self._summary())
+                for note in getattr(found, "__notes__", ()):
+                    logger.warning("cancelled operation was not rolled back completely", **self._summary(), why=note)
+                return
             fault = {"exc_info": error} if is_fault(found) else {}
             names = [url.rpartition("/")[2] for url in self._summary()["objects"]]
             self._end(FAILURE, words_of(found, " ".join([self.description, *names])))
@@ -203,6 +204,17 @@ class Operation:
         self._publish(self)
 
 
+async def _until_cancelled(_operation: Operation) -> None:
+    """The work of a token."""
+    with cancellation.interruptible():
+        await trio.sleep_forever()
+
+
+async def _run_interruptibly(run: Run, operation: Operation) -> None:
+    with cancellation.interruptible():
+        await run(operation)
+
+
 class Operations:
     """The operations of this member. `nursery` runs their work, `publish` tells the listeners of events."""
 
@@ -212,6 +224,8 @@ class Operations:
         self._incarnation = incarnation
         self._publish = publish
         self._known: dict[str, Operation] = {}
+        self._results: OrderedDict[str, tuple[Operation, int]] = OrderedDict()
+        self._results_size = 0
 
     def create(
         self,
@@ -223,6 +237,7 @@ class Operations:
         metadata: Mapping[str, Any] | None = None,
         sockets: Sockets | None = None,
         cancel: bool = False,
+        deferred_cancel: bool = False,
         author: str = "",
         caller: Caller | None = None,
     ) -> Operation:
@@ -230,14 +245,26 @@ class Operations:
 
         `run(operation)` is the work: it ends well, or raises what becomes `err`. `sockets` are those of a websocket
         operation, whose secrets the caller puts into `metadata`. `cancel`: a client may interrupt `run`, which then
-        undoes what it did. `resources` maps a kind to URLs. `author`: who asked. `caller`: on whose trust its secrets
+        undoes what it did. `deferred_cancel`: a client may cancel it, which takes effect where `run` allows it
+        (`cancellation.py`). `resources` maps a kind to URLs. `author`: who asked. `caller`: on whose trust its secrets
         depend."""
         if kind == "token" and metadata is None:
             metadata = {"secret": new_secret()}
         id = operation_id(self._member, self._incarnation)
         operation = Operation(
-            id, kind, description, resources, metadata, sockets, cancel, author, caller, self._publish
+            id,
+            kind,
+            description,
+            resources,
+            metadata,
+            sockets,
+            cancel or deferred_cancel,
+            author,
+            caller,
+            self._publish,
         )
+        if cancel and run is not None:
+            run = partial(_run_interruptibly, run)
         self._known[id] = operation
         self._publish(operation)
         operation.begin()
@@ -250,6 +277,18 @@ class Operations:
             await trio.sleep(KEPT)
         finally:
             del self._known[operation.id]
+        if operation.kind != "token":
+            self._keep_result(operation)
+
+    def _keep_result(self, operation: Operation) -> None:
+        """Keep a finished operation readable by ID, and drop the oldest ones that exceed the budget."""
+        operation.sockets = operation.caller = None  # Sockets hold unread messages.
+        size = len(repr(operation.render())) + _RESULT_OVERHEAD
+        self._results[operation.id] = operation, size
+        self._results_size += size
+        while self._results_size > RESULTS_BUDGET:
+            _, (_, freed) = self._results.popitem(last=False)
+            self._results_size -= freed
 
     async def carry_out(self, work: Callable[[], Awaitable[None]]) -> None:
         """Does the work of a request that is answered without an operation, and raises what it raises. Unavailable when
@@ -280,14 +319,16 @@ class Operations:
             raise failures[0]
 
     def get(self, id: str) -> Operation:
-        """An operation of this member. NotFound for an unknown one, and KEPT seconds after the end."""
+        """An operation of this member. NotFound for an unknown one, and once its result has been dropped."""
+        if id in self._results:
+            return self._results[id][0]
         found = self._known.get(id)
         if found is None:
             raise NotFound(f"Operation '{id}' not found")
         return found
 
     def all(self) -> list[Operation]:
-        """All that can be read, the oldest first."""
+        """Those that run or have just finished, the oldest first."""
         return list(self._known.values())
 
     def tokens(self) -> list[Operation]:
@@ -306,7 +347,7 @@ class Operations:
 
     def owner(self, id: str) -> int | None:
         """The number of the other member that an id names, or None: it is one of ours, or no id of an operation."""
-        parsed = None if id in self._known else parse_id(id)
+        parsed = None if id in self._known or id in self._results else parse_id(id)
         return None if parsed is None or parsed[0] == self._member else parsed[0]
 
 

@@ -17,6 +17,7 @@ from lxdnode.drivers.storage.base import Volume as HostVolume
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.errors import Invalid, NotFound, NotImplementedHere
 from lxdnode.node.node import Node
+from lxdnode.node.operations.cancellation import OperationCancelled, interruptible, point_of_no_return
 from lxdnode.node.storage import snapshot_rules, volume_rules
 from lxdnode.node.storage.pools import Pools
 from lxdnode.node.storage.records import POOLS, Volume, VolumeSnapshot, on_host, snapshot_on_host
@@ -103,7 +104,8 @@ class VolumeCopies:
             raise Invalid(f"Volume '{target.volume.name}' cannot be refreshed from itself: restore a snapshot of it")
         async with AsyncExitStack() as stack:
             for id in sorted(filter(None, (source.id, old))):  # In one order, or two refreshes wait for each other.
-                await stack.enter_async_context(self._snapshots.held(id, "copy"))
+                with interruptible():
+                    await stack.enter_async_context(self._snapshots.held(id, "copy"))
             target, content = self._configured(target, source), self._content(source)
             await (self.refresh(old, target, content) if old else self.make(target, content))
 
@@ -140,7 +142,8 @@ class VolumeCopies:
 
         async def fill(driver: Driver, snapshots: Mapping[str, HostVolume], volume: HostVolume) -> None:
             older = [snapshot_on_host(id) for id, snapshot in found.items() if snapshot.name in snapshots]
-            await driver.copy_volumes([*older, source.volume(view)], [*snapshots.values(), volume], origin=origin)
+            with interruptible():
+                await driver.copy_volumes([*older, source.volume(view)], [*snapshots.values(), volume], origin=origin)
 
         return Content(list(found.values()), fill)
 
@@ -150,7 +153,12 @@ class VolumeCopies:
 
         async def make(driver: Driver, id: str) -> None:
             await self._snapshots.reserve(id, gained, target.author)
-            await content.fill(driver, _on_host(gained, target.volume), on_host(target.volume))
+            try:
+                await content.fill(driver, _on_host(gained, target.volume), on_host(target.volume))
+                point_of_no_return()
+            except OperationCancelled:  # Unlike a failure, it can come when the volume is complete.
+                await driver.delete_volume(on_host(target.volume))
+                raise
 
         def confirm(draft: Draft, id: str) -> None:
             snapshot_rules.change(draft, id, gained, phase="created")
@@ -180,6 +188,7 @@ class VolumeCopies:
             await self._snapshots.reserve(id, gained | {stage: staged}, target.author)
             driver = self._pools.driver(target.pool)
             await content.fill(driver, _on_host(gained, volume), snapshot_on_host(stage, volume.config))
+            point_of_no_return()
             await self._snapshots.put_back(id, Restore(stage, list(gained), lost), target.refresh, target.author)
         await self._snapshots.tidy(id)
 

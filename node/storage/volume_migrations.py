@@ -4,8 +4,8 @@ Owns what is believed of the other side. Each snapshot is received over the one 
 travels, and they share their data where the pool can."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, AsyncExitStack
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 
@@ -22,6 +22,7 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.migration.messages import BLOCK, EXACT, RSYNC, Header, Snapshot
 from lxdnode.node.migration.session import Item, Named, Report, Sink, break_off, connected, send
 from lxdnode.node.node import Node
+from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.storage import snapshot_rules
 from lxdnode.node.storage.records import POOLS, Volume, VolumeSnapshot, on_host, snapshot_on_host
 from lxdnode.node.storage.volume_copies import Content, Source, Target, VolumeCopies
@@ -32,8 +33,6 @@ _APART = 1e-4
 """Seconds between snapshots that come with the same date, or with none: their dates keep their order."""
 _ROOM = 2
 """How many times its size a volume on btrfs may take while it comes: rsync writes a file beside the one of before."""
-Interruptible = Callable[[], AbstractContextManager[None]]
-"""Lets a client cancel a block. The other side may take as long as it likes, and the volume is held meanwhile."""
 
 
 class VolumeMigrations:
@@ -57,18 +56,19 @@ class VolumeMigrations:
             header = Header(way, snapshots=tuple(map(_message, snapshots.values())), features=EXACT)
             await send(sockets, header, items, report)
 
-    async def receive(self, target: Target, sockets: Named, report: Report, interruptible: Interruptible) -> None:
+    async def receive(self, target: Target, sockets: Named, report: Report) -> None:
         """Makes or refreshes a volume by what comes over `sockets`. Nothing has changed when that breaks off."""
         sink = Sink(sockets, report)
         try:
-            await self._receive(target, sink, interruptible)
+            await self._receive(target, sink)
         except (DriverError, NodeError) as error:
             await break_off(sockets, str(error))
             raise NodeError(f"Error transferring storage volume: {error}") from error
         await sink.end()
 
-    async def _receive(self, target: Target, sink: Sink, interruptible: Interruptible) -> None:
-        header = await sink.hear()
+    async def _receive(self, target: Target, sink: Sink) -> None:
+        with interruptible():
+            header = await sink.hear()
         driver = target.volume.keys_of(self._node.store.view().named(POOLS, target.pool)[1].driver)
         target, snapshots = _known(target, driver), _records(header.snapshots, driver)
         old = self._copies.refreshed(target)
@@ -78,20 +78,19 @@ class VolumeMigrations:
             )
         sizes = {one.name: one.config.get("size", "") for one in snapshots}
         if old is None:
-            fill = partial(_fill, sink, interruptible, target.volume, None, sizes)
+            fill = partial(_fill, sink, target.volume, None, sizes)
             await self._copies.make(target, Content(snapshots, fill))
             return
         async with self._snapshots.held(old, "refresh") as (_driver, volume):
             # The files of a larger source would come with its snapshots, and stay in a volume that is too small.
             fits = 0 < parse_size(target.volume.config.get("size", "")) <= parse_size(volume.config.get("size", ""))
-            fill = partial(_fill, sink, interruptible, target.volume, on_host(volume), sizes if fits else {})
+            fill = partial(_fill, sink, target.volume, on_host(volume), sizes if fits else {})
             has_dates = all(one.created_at for one in header.snapshots)  # LXD 5.0 tells none.
             await self._copies.refresh(old, target, Content(snapshots, fill, has_dates))
 
 
 async def _fill(
     sink: Sink,
-    interruptible: Interruptible,
     asked: Volume,
     old: HostVolume | None,
     sizes: Mapping[str, str],

@@ -4,6 +4,7 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -15,6 +16,7 @@ from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_client_st
 
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.operations import operations as module
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.operations.operations import Operation, Operations, operation_id, parse_id
 from lxdnode.node.wire import sockets as waiting
 from lxdnode.node.wire.sockets import END, Sockets, receive_into, send_from
@@ -89,7 +91,9 @@ async def test_work_runs_at_once_and_ends_well(autojump_clock: trio.testing.Mock
             operation.update(metadata={})
 
 
-async def test_a_final_operation_is_kept_for_5_seconds(autojump_clock: trio.testing.MockClock) -> None:
+async def test_finished_operation_is_listed_for_5_seconds_and_readable_longer(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with trio.open_nursery() as nursery:
         operations = make(nursery)
         operation = operations.create(kind="task", description="", run=at_once)
@@ -97,8 +101,27 @@ async def test_a_final_operation_is_kept_for_5_seconds(autojump_clock: trio.test
         await trio.sleep(4.9)
         assert operations.get(operation.id) is operation and operations.all() == [operation]
         await trio.sleep(0.2)
-        with pytest.raises(NotFound, match="not found"):
-            operations.get(operation.id)
+        assert operations.all() == []
+        await trio.sleep(3600)
+        assert operations.get(operation.id).render()["status"] == "Success"
+
+
+@pytest.mark.parametrize(("error_size", "count", "kept"), [(10, 4000, 2000), (1 << 20, 20, 5)])
+async def test_oldest_results_are_dropped_when_the_budget_is_used(
+    autojump_clock: trio.testing.MockClock, error_size: int, count: int, kept: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(_: Operation) -> None:
+        raise NodeError("x" * error_size)
+
+    monkeypatch.setattr(module, "logger", Mock())
+    async with trio.open_nursery() as nursery:
+        operations, ids = make(nursery), []
+        for _ in range(count):
+            ids.append(operations.create(kind="task", description="", run=fail).id)
+            await trio.sleep(1)
+    assert all(operations.get(id).status == 400 for id in ids[-kept:])
+    with pytest.raises(NotFound, match="not found"):
+        operations.get(ids[0])
 
 
 @pytest.mark.parametrize(
@@ -141,6 +164,46 @@ async def test_cancelling_interrupts_the_work(autojump_clock: trio.testing.MockC
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize(
+    ("delay", "reached"), [(0.5, ["prepared"]), (1.5, ["prepared"]), (2.5, ["prepared", "copied", "checked"])]
+)
+async def test_deferred_cancellation_takes_effect_at_the_next_cancellation_point(
+    autojump_clock: trio.testing.MockClock, delay: float, reached: list[str]
+) -> None:
+    steps: list[str] = []
+
+    async def step(name: str) -> None:
+        await trio.sleep(1)
+        steps.append(name)
+
+    async def run(_: Operation) -> None:
+        await step("prepared")
+        with interruptible():
+            await step("copied")
+        await step("checked")
+        point_of_no_return()
+        await step("committed")
+
+    async with trio.open_nursery() as nursery:
+        operation = make(nursery).create(kind="task", description="", run=run, deferred_cancel=True)
+        await trio.sleep(delay)
+        operation.cancel()
+    assert (operation.status, operation.err, steps) == (401, "Operation cancelled by a client", reached)
+
+
+async def test_cancellation_is_refused_after_the_point_of_no_return(autojump_clock: trio.testing.MockClock) -> None:
+    async def run(_: Operation) -> None:
+        point_of_no_return()
+        await trio.sleep(2)
+
+    async with trio.open_nursery() as nursery:
+        operation = make(nursery).create(kind="task", description="", run=run, deferred_cancel=True)
+        await trio.sleep(1)
+        with pytest.raises(Invalid, match="This operation can't be cancelled"):
+            operation.cancel()
+    assert operation.status == 200
+
+
 async def test_a_token_stays_until_it_is_withdrawn(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
         token = make(nursery).create(kind="token", description="Image download token")
@@ -168,9 +231,7 @@ def create(site: Site, run: Any, **more: Any) -> Operation:
     return site.node.operations.create(kind="task", description="Working", run=run, **more)
 
 
-async def test_an_operation_is_listed_shown_waited_for_and_gone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_operation_is_listed_shown_and_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "KEPT", 0.3)
     done = trio.Event()
     async with alone(tmp_path) as site:
@@ -189,8 +250,11 @@ async def test_an_operation_is_listed_shown_waited_for_and_gone(
             await trio.sleep(0.05)
             done.set()
         await trio.sleep(0.4)
+        for path in ("", "/wait"):
+            assert (await site.ask("GET", operation.url + path)).metadata["status"] == "Success"
+        assert (await site.ask("DELETE", operation.url)).status == 400
         for method, path in (("GET", ""), ("GET", "/wait"), ("DELETE", "")):
-            assert (await site.ask(method, operation.url + path)).status == 404
+            assert (await site.ask(method, f"/1.0/operations/{operation_id(1, 1)}{path}")).status == 404
         assert (await site.ask("GET", "/1.0/operations")).metadata == {}
 
 

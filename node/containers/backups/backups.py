@@ -25,6 +25,7 @@ from lxdnode.node.containers.snapshots.pauses import pause
 from lxdnode.node.durable import left_work
 from lxdnode.node.members.rules import name_of
 from lxdnode.node.node import Node
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
@@ -62,13 +63,17 @@ class Backups:
         id = str(uuid.uuid4())
         stage = self.directory / f"{_STAGE}{id}"
         await self._write(author, "create", lambda draft: backup_rules.reserve(draft, container, id, backup))
-        async with Undo() as undo:
+        async with AsyncExitStack() as stack, Undo() as undo:
+            # A running container is unlocked while tar packs. A snapshot deleted then would be exported empty.
+            stack.enter_context(self._node.locks.pin(container, "backup"))
             undo.add("forget the backup", self._forget, container, id)
             undo.add("remove its file", self.path(id).unlink, True)
             undo.add("remove the copy", tree.remove, stage)
             pack = self._pack_streams if self._has_streams(container, backup) else self._pack_files
-            await pack(container, id, stage, backup.container_only, compressor)
+            with interruptible():
+                await pack(container, id, stage, backup.container_only, compressor)
             await tree.remove(stage)
+            point_of_no_return()
             await self._write(author, "create", lambda draft: backup_rules.confirm(draft, container, id), undo)
 
     def _has_streams(self, container: str, backup: Backup) -> bool:

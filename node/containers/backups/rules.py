@@ -56,6 +56,8 @@ def reserve(draft: Draft, container: str, id: str, backup: Backup) -> None:
 
 def confirm(draft: Draft, container: str, id: str) -> None:
     """Makes a pending backup one that is ready."""
+    if draft.get(CONTAINERS, container) is None:  # An ephemeral container has stopped.
+        raise NodeError("Cannot finish the backup: the container was deleted meanwhile")
     draft.put(BACKUPS, id, msgspec.structs.replace(_get(draft, container, id), phase="created"), container)
 
 

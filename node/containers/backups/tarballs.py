@@ -28,6 +28,7 @@ from lxdnode.node.containers.source import Archive
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.migration.messages import MOST_SNAPSHOTS, Subvolume
 from lxdnode.node.node import Node
+from lxdnode.node.operations.cancellation import interruptible
 from lxdnode.node.profiles.records import KIND, PROFILES
 from lxdnode.node.storage.records import POOLS
 from lxdnode.node.storage.snapshot_rules import check_name
@@ -105,7 +106,8 @@ async def restore(node: Node, containers: Lifecycle, tarball: Tarball, operation
         view, index = node.store.view(), tarball.index
         inner = await _read_streams(tarball) if index.optimized else ()
         saved, snapshots = await _read(tarball)
-        plain = await archive.inflate(tarball.path, tarball.plain)
+        with interruptible():
+            plain = await archive.inflate(tarball.path, tarball.plain)
         if not wish.trusted:
             await _check_privileges(view, index, [saved, *snapshots], plain)
         pool = _pool(view, index.pool)

@@ -22,6 +22,7 @@ from lxdnode.node.containers.running.live import Live
 from lxdnode.node.containers.snapshots import checkpoints
 from lxdnode.node.errors import NodeError, Unavailable
 from lxdnode.node.members.rules import name_of
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.storage.streams import Cargo
 from lxdnode.node.wire.sockets import Socket
 from lxdnode.node.wire.waiting import unless
@@ -60,8 +61,11 @@ class Moves(Receiving):
     async def _hand_over(self, id: str, target: int, asked: Handover, author: str) -> None:
         await self._begin(id, asked, author)
         if self.is_shared(id):
+            point_of_no_return()
             await self._storage.shared.release(self._get(id).pool, self._get(id).name, self._data.snapshots(id))
-        await self._ask(id, target, asked)
+        with interruptible():  # The caller takes the container back, unless the target has committed first.
+            await self._ask(id, target, asked)
+        point_of_no_return()
 
     async def _begin(self, id: str, asked: Handover, author: str) -> None:
         container, backups = self._get(id), [one for one, _ in self._node.store.view().all(BACKUPS, id)]
@@ -105,6 +109,7 @@ class Moves(Receiving):
                 except DriverError as error:
                     raise checkpoint_failure(found.name, error) from None
                 await self._send_ahead(id, target, ahead)
+            point_of_no_return()
             async with departing(self._containers, found, live, before=before):
                 try:
                     await self._ask(id, target, asked)
@@ -121,7 +126,7 @@ class Moves(Receiving):
 
     async def _send_ahead(self, id: str, target: int, asked: Handover) -> None:
         """Who stops the container by force ends this: its root can hold it up (drivers/storage/tree.py)."""
-        with self._containers.transfers.leaving(id) as scope:
+        with self._containers.transfers.leaving(id) as scope, interruptible():
             await self._ask(id, target, asked)
         if scope.cancelled_caught:
             raise NodeError("The container was stopped by force while its files were sent")
@@ -179,7 +184,9 @@ class Moves(Receiving):
             self._node.notes.put(MOVES, id, Move("pool", container.pool, container.name, snapshots, target=pool))
             try:
                 await self._write(author, lambda draft: move_rules.begin(draft, id, container.name, operation))
-                await self._data.copy_to_pool(found, pool, copied)
+                with interruptible():
+                    await self._data.copy_to_pool(found, pool, copied)
+                point_of_no_return()
                 await self._write(
                     author, lambda draft: move_rules.change_pool(draft, id, pool, operation, container_only)
                 )

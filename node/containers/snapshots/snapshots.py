@@ -28,6 +28,7 @@ from lxdnode.node.containers.snapshots.pauses import pause
 from lxdnode.node.durable import left_work
 from lxdnode.node.errors import NodeError, NotFound, Unavailable
 from lxdnode.node.node import Node
+from lxdnode.node.operations.cancellation import interruptible, point_of_no_return
 from lxdnode.node.profiles.snapshot_keys import DEFAULT_PATTERN, local_zone, snapshot_name
 from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
@@ -98,7 +99,9 @@ class Snapshots:
             undo.add("remove its volume", self._volumes.delete, owner.pool, owner.name, name)
             async with self._with_state(container, stateful):
                 still = None if stateful else pause(self._containers.runner.live(container))
-                await self._volumes.create(owner.pool, owner.name, name, still)
+                with interruptible():
+                    await self._volumes.create(owner.pool, owner.name, name, still)
+            point_of_no_return()
             await self._node.store.transact(confirm, author=author, request=request, undo=undo)
         await self._node.bookmark.move()  # Older documents would have it removed after a recovery.
         return name
@@ -136,7 +139,8 @@ class Snapshots:
     async def rename(self, container: str, name: str, new: str, author: str) -> None:
         """Gives a snapshot another name."""
         await self._node.until_ready()
-        async with self._node.locks.hold(container, "rename a snapshot"), Undo() as undo:
+        async with self._containers.queued(container, "rename a snapshot"), Undo() as undo:
+            self._containers.check_not_pinned(container)
             await self._containers.renames.take_back(container)
             owner, id = self._owner(container), self._find(container, name)
             self._node.store.rehearse(lambda draft: snapshot_rules.rename(draft, container, id, new))
@@ -163,7 +167,8 @@ class Snapshots:
                     raise NodeError(f'Snapshot "{name}" was not deleted: its expiry date or its member has changed')
             snapshot_rules.condemn(draft, container, id)
 
-        async with self._node.locks.hold(container, "delete a snapshot" if expired_by is None else SCHEDULED):
+        async with self._containers.queued(container, "delete a snapshot" if expired_by is None else SCHEDULED):
+            self._containers.check_not_pinned(container)
             owner, id = self._owner(container), self._find(container, name)
             await self._node.store.transact(
                 partial(condemn, id=id),

@@ -1,0 +1,79 @@
+"""Deferred cancellation of operations: a client's request takes effect only where the work can be rolled back.
+
+A cancelled operation fails with an ordinary exception, so that it is cleaned up like any other failure. Cancelling the
+whole task was rejected: cleanup code takes `trio.Cancelled` for a daemon shutdown and leaves the rest to the next
+daemon, and a transaction that is cancelled has an unknown outcome.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+import trio
+
+from lxdnode.node.errors import NodeError
+
+CANCELLED_MESSAGE = "Operation cancelled by a client"
+
+
+class OperationCancelled(NodeError):
+    """A client has cancelled the operation that this work belongs to."""
+
+    def __init__(self) -> None:
+        super().__init__(CANCELLED_MESSAGE)
+
+
+class Cancellation:
+    """The cancellation state of one operation."""
+
+    def __init__(self, allowed: bool) -> None:
+        self.allowed = allowed
+        self.requested = False
+        self.scopes: set[trio.CancelScope] = set()
+
+    def request(self) -> None:
+        """Interrupt the `interruptible` blocks that are running, and make the next cancellation point fail."""
+        self.requested = True
+        for scope in self.scopes:
+            scope.cancel()
+
+
+current: ContextVar[Cancellation | None] = ContextVar("cancellation", default=None)
+"""The state of the operation that this task works for, if any."""
+
+
+@contextmanager
+def interruptible() -> Iterator[None]:
+    """Let a client's cancellation interrupt the block. Outside an operation this has no effect.
+
+    The caller must be able to roll back a partly executed block, so the block should not commit transactions.
+
+    Raises:
+        OperationCancelled: The operation was cancelled before the block, or the block was interrupted.
+    """
+    state = current.get()
+    if state is None:
+        yield
+        return
+    if state.requested:
+        raise OperationCancelled
+    with trio.CancelScope() as scope:
+        state.scopes.add(scope)
+        try:
+            yield
+        finally:
+            state.scopes.remove(scope)
+    if scope.cancelled_caught:
+        raise OperationCancelled
+
+
+def point_of_no_return() -> None:
+    """Refuse cancellation from now on. Call this just before the result is committed.
+
+    Raises:
+        OperationCancelled: The operation has already been cancelled.
+    """
+    if (state := current.get()) is not None:
+        if state.requested:
+            raise OperationCancelled
+        state.allowed = False
