@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -28,6 +28,8 @@ async def list_states(monkeypatch: pytest.MonkeyPatch, seconds: Mapping[str, flo
     monkeypatch.setattr(states, "expand", lambda _view, id: id)
     monkeypatch.setattr(states, "scaled_timeout", lambda idle: idle)
     monkeypatch.setattr(states, "logger", Mock())
+    # The virtual clock would jump past every deadline while a real thread reads the interface names.
+    monkeypatch.setattr(trio.to_thread, "run_sync", AsyncMock(return_value={}))
     node = Mock(member=1, **{"members.reachable.return_value": {1}})
     view = Mock(**{"all.return_value": [(id, SimpleNamespace(member=1)) for id in seconds]})
     return set((await states.of_members(node, Mock(), view, {1}))[1])
