@@ -40,6 +40,7 @@ ELSEWHERE = {
     "drivers/images/unpack.py: gzip.open": _TARBALL,
     "drivers/images/unpack.py: trio.open_file": _TARBALL,
     "drivers/storage/archive.py: file.write_bytes": _OWN,
+    "drivers/storage/archive.py: open": _TARBALL,
     "drivers/storage/archive.py: os.open": _TARBALL,
     "drivers/storage/block.py: os.open": _OWN,
     "drivers/storage/btrfs/disk.py: run": "the file system of a pool",

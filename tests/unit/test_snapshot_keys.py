@@ -87,6 +87,7 @@ def test_an_invalid_value_is_refused(key: str, value: str, message: str) -> None
         ("snap%d", [], "snap0"),
         ("snap%d", ["snap0", "snap7", "snapshot", "other9"], "snap8"),
         ("a.%d.b", ["a.1.b", "a.5.c", "a.b"], "a.2.b"),
+        ("{{ creation_date|date:'2006-01-02_15-04' }}", [], "2030-01-07_00-00"),
         ("fixed", [], "fixed"),
         ("fixed", ["fixed"], "fixed-0"),
         ("fixed", ["fixed", "fixed-0"], "fixed-1"),
