@@ -31,6 +31,8 @@ _MOST_ID = 2**32 - 1
 """The id that the kernel takes for none."""
 _MOST_RECORDED = 64 * 2**20
 """Bytes of each stream."""
+_DRAIN_TIMEOUT = 0.5
+"""Seconds to wait for a client to close stderr, which shows that it has read all of it."""
 _FAILED = {126: "Command not executable", 127: "Command not found"}
 """LXD's words by the status of a command that did not run. A shell gives these for what it was asked to run."""
 
@@ -110,6 +112,10 @@ class Execution:
                         out.finish()
                         err.finish()
                     helpers.cancel_scope.cancel()
+        if status in _FAILED:
+            # Newer lxc clients exit as soon as the operation fails, and would drop the explanation on stderr.
+            with trio.move_on_after(_DRAIN_TIMEOUT):
+                await connected[2].wait_gone()
         return status
 
     async def _run_in_terminal(self, sockets: Sockets) -> int:
