@@ -52,6 +52,9 @@ def test_a_container_moves_with_all_that_it_has(cluster: Cluster, name: str, new
     cluster[1].ask("POST", f"/1.0/containers/{name}/files?path=/root/big", big)
     cluster[1].lxc("move", name, name + new, "--target", "m3")
     now = cluster[1].get(f"/1.0/containers/{name}{new}")
+    for field in ("config", "expanded_config"):  # A new name makes it a new instance for cloud-init.
+        key = "volatile.cloud-init.instance-id"
+        assert (now[field].pop(key) != was[field].pop(key)) == bool(new)
     assert now == was | {"name": name + new, "location": "m3"}
     assert volumes(cluster[3], name + new) == [True, True] and volumes(cluster[2], name) == [False, False]
     assert cluster[2].request("GET", f"/1.0/containers/{name}{new}/files?path=/root/big")[2] == big

@@ -225,7 +225,6 @@ S, B = f"{C}/off/snapshots", f"{C}/off/backups"
         "Unable to create a stateful snapshot. The container isn't running.",
     ),
     *(Row(method, f"{S}/nobody", {}, 404, "Snapshot 'nobody' not found") for method in ("GET", "POST", "DELETE")),
-    *(Row(method, f"{S}/s0", {}, 501, "not implemented") for method in ("PUT", "PATCH")),
     Row("POST", f"{S}/s0", {"name": "a/b"}, 400, "Snapshot names may not contain slashes"),
     Row("POST", f"{S}/s0", {"name": "s1"}, 409, "Name 'off/s1' already in use"),
     Row("POST", f"{S}/s0", {"migration": True}, 400, "A new name for the container must be provided"),

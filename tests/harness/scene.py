@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from lxdnode.node.settings.records import SECRET_GROUP
 from lxdnode.node.store.documents import RECEIPTS
 from lxdnode.raft import recovery
 from tests.harness.daemons import Daemon, processes_of
@@ -22,7 +23,7 @@ _RANDOM = (
     (re.compile(r"\b[0-9a-f]{64}\b"), "FINGERPRINT"),
     (re.compile(r"\bveth[0-9A-Za-z]+"), "VETH"),
     (re.compile(r"\b([0-9a-f]{2}:){5}[0-9a-f]{2}\b"), "MAC"),
-    (re.compile(r"(lxd-node\.[\w.-]+)\.[0-9a-f]{8}$"), r"\1.ID"),
+    (re.compile(r"(lxd-node\.[\w.-]+)\.[0-9a-f]{8}\.\d+$"), r"\1.ID"),
 )
 _PASSED_OVER = ("raft", "logs", "history", "unix.socket", "networks")
 _VOLUMES = ("containers", "snapshots")
@@ -84,8 +85,10 @@ def _documents(server: Daemon) -> Iterator[str]:
     """How many documents each table has: names, references and claims among them."""
     state = recovery.read(server.directory / "raft").state
     for table, groups in state.tables.items():
-        if table != RECEIPTS.name:  # The last ones stay until the next change that has one.
-            yield f"{sum(len(group.documents) for group in groups.values())} documents in {table}"
+        # The first backup creates the signing key, which stays even if the backup is rolled back.
+        count = sum(len(group.documents) for name, group in groups.items() if name != SECRET_GROUP)
+        if count and table != RECEIPTS.name:  # The last ones stay until the next change that has one.
+            yield f"{count} documents in {table}"
 
 
 def _files(directory: Path) -> Iterator[str]:
@@ -163,7 +166,7 @@ def _groups(prefix: str) -> Iterator[str]:
         yield f"group {path.relative_to(_GROUPS)}"
         for limit in _LIMITS if ".payload." in path.name else ():
             if (path / limit).exists():
-                yield f"{path.name.rpartition('.')[0]}: {limit} {(path / limit).read_text().strip()}"
+                yield f"{path.name.rsplit('.', 2)[0]}: {limit} {(path / limit).read_text().strip()}"
 
 
 def _mounts(directory: Path, keeper: int, containers: list[dict[str, Any]]) -> Iterator[str]:
