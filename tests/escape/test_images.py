@@ -111,7 +111,7 @@ def test_a_template_that_is_long_to_match_holds_nobody_up(server: Daemon, tmp_pa
 def test_a_template_that_works_on_long_texts_again_and_again_ends(server: Daemon, tmp_path: Path) -> None:
     """What stands behind the colon of a filter is work as well."""
     loops = b'{% for a in "x"|ljust:250 %}{% for b in "x"|ljust:250 %}{{ 1|pluralize:long }}{% endfor %}{% endfor %}'
-    launch_with_template(server, tmp_path, "endless", b'{% set long="' + b"," * 500_000 + b'" %}' + loops)
+    launch_with_template(server, tmp_path, "endless", b'{% set long="' + b"s" * 500_000 + b'" %}' + loops)
     with pytest.raises(ApiError, match="it takes more than 100000 steps"):
         server.put("/1.0/containers/endless/state", {"action": "start"})
     server.lxc("delete", "endless")
