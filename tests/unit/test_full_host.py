@@ -13,6 +13,7 @@ import trio.testing
 
 from lxdnode.drivers.host import load
 from lxdnode.node.containers import states
+from lxdnode.node.containers.running.resources import Resources
 from lxdnode.node.errors import Unavailable
 from lxdnode.node.members import peers
 
@@ -89,3 +90,14 @@ def test_timeouts_grow_with_the_load_up_to_a_limit(
     monkeypatch.setattr(load, "Path", lambda _: SimpleNamespace(read_text=lambda: loadavg))
     monkeypatch.setattr("os.cpu_count", lambda: 2)
     assert load.scaled_timeout(10) == expected
+
+
+async def test_containers_that_stop_together_share_one_cpu_rebalance(monkeypatch: pytest.MonkeyPatch) -> None:
+    resources, balance = Resources(Mock(), Mock(), {}, Path()), Mock(return_value={})
+    monkeypatch.setattr(resources, "balance", balance)
+    async with trio.open_nursery() as nursery:
+        for _ in range(300):
+            nursery.start_soon(resources.rebalance_soon)
+    assert balance.call_count == 1
+    await resources.rebalance_soon()
+    assert balance.call_count == 2

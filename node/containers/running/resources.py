@@ -3,10 +3,11 @@
 Owns what a configuration is in control group files, and the balance of processors over all containers; refuses to
 know the arithmetic (drivers/host/limits.py) and devices other than their rates."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import structlog
+import trio
 
 from lxdnode.drivers.devices import sources
 from lxdnode.drivers.devices.disk import is_root
@@ -30,6 +31,7 @@ class Resources:
         self._storage = storage
         self._layout = layout
         self._live = live
+        self._is_rebalance_due = False
 
     def of_start(self, config: Mapping[str, str], devices: Devices, rootfs: Path, cpus: str) -> list[Setting]:
         """The limits of a start: what equals the kernel's default is not written. DriverError."""
@@ -86,13 +88,25 @@ class Resources:
         `starting`: limits.cpu of containers that are about to start, by id."""
         wanted = {id: live.applied.get("limits.cpu", "") for id, live in self._live.items()} | dict(starting)
         available = limits.usable_cpus(self._layout)
-        if not any(wanted.values()) and not any(self._is_confined(live) for live in self._live.values()):
+        if not any(wanted.values()) and not any(self._is_confined(live, available) for live in self._live.values()):
             return {}
         return {id: limits.render_cpus(chosen) for id, chosen in limits.balance_cpus(wanted, available).items()}
 
-    def _is_confined(self, live: Live) -> bool:
+    async def rebalance_soon(self) -> None:
+        """Redistribute the CPUs once for all containers that end in the same turn of the event loop.
+
+        Each pass reads a file per running container, so one pass per exit stalls the loop when hundreds stop at once.
+        """
+        if self._is_rebalance_due:
+            return
+        self._is_rebalance_due = True
+        await trio.lowlevel.cancel_shielded_checkpoint()
+        self._is_rebalance_due = False
+        self.write_cpus(self.balance({}))
+
+    def _is_confined(self, live: Live, available: Collection[int]) -> bool:
         found = live.running.groups.read("cpuset", "cpuset.cpus")
-        return found is not None and found != "" and limits.parse_cpus(found) != limits.usable_cpus(self._layout)
+        return found is not None and found != "" and limits.parse_cpus(found) != available
 
     def write_cpus(self, chosen: Mapping[str, str]) -> None:
         """Moves containers to other processors: what fails there (one may end just now) is not our caller's."""

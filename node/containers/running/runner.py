@@ -340,7 +340,7 @@ class Runner(LiveContainers):
         if self._live.get(id) is live:
             del self._live[id]
         live.ended.set()
-        self._resources.write_cpus(self._resources.balance({}))
+        self._nursery.start_soon(self._resources.rebalance_soon)
         if not live.busy:
             await self._on_end(id, live)
 
