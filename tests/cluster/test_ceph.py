@@ -1,7 +1,6 @@
 """Containers and volumes on Ceph, in a cluster whose members all see them (spec/storage.md). Needs the kernel's rbd:
 scripts/uml has it, and scripts/lab, where it takes far longer."""
 
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -231,14 +230,12 @@ def test_a_volume_that_was_given_up_in_vain_is_of_use_where_it_is(pool: Place) -
 def test_a_volume_whose_owners_are_half_changed_stays_with_its_member(pool: Place) -> None:
     """Only that one knows of it."""
     pool.one.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
-    stubborn = pool.one.mounted / "storage-pools/shared/custom/default_data/stubborn"
-    stubborn.touch()
-    subprocess.run(["chattr", "+i", stubborn], check=True)
+    files = pool.one.mounted / "storage-pools/shared/custom/default_data"
     disk = {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}
     for member, name, words in ((pool.one, "c1", "cannot be changed"), (pool.two, "c2", "are half changed")):
         create(member, "shared", name, pool.fingerprint)
         url = f"/1.0/containers/{name}"
-        with pytest.raises(ApiError, match=words):
+        with pool.one.read_only(files), pytest.raises(ApiError, match=words):
             member.patch(url, {"devices": member.get(url)["devices"] | {"data": disk}})
             member.put(f"{url}/state", {"action": "start"})
     for name in ("c1", "c2"):

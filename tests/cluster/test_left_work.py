@@ -1,6 +1,5 @@
 """Work on containers that a former daemon has left, and that the host refuses, does not end the next daemon."""
 
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -117,12 +116,9 @@ def test_nothing_is_made_of_a_container_whose_shift_has_failed(dead: Daemon) -> 
     id = View(recovery.read(dead.directory / "raft").state).named(CONTAINERS, "c1")[0]
     shifted = '[{"Isuid":true,"Isgid":true,"Hostid":200000,"Nsid":0,"Maprange":65536}]'
     Notes(dead.directory / "notes").put(SHIFTS, id, Shift("[]", shifted))
-    (stubborn := dead.directory / "containers/c1/rootfs/stubborn").touch()
-    subprocess.run(["chattr", "+i", stubborn], check=True)
-    try:
-        dead.start().wait_ready()
-    finally:
-        subprocess.run(["chattr", "-i", stubborn], check=True)
+    rootfs = dead.directory / "containers/c1/rootfs"
+    dead.program = ["unshare", "--mount", "sh", "-c", READ_ONLY, str(rootfs), *dead.program]
+    dead.start().wait_ready()
     for member in ("?target=m1", ""):
         dead.post(f"/1.0/storage-pools{member}", {"name": "other", "driver": "dir"})
     for path, body in (
@@ -142,12 +138,8 @@ def test_a_pool_that_is_still_being_removed_keeps_no_other_from_going(dead: Daem
     for name in ("slow", "other"):
         for member in ("?target=m1", ""):
             dead.post(f"/1.0/storage-pools{member}", {"name": name, "driver": "dir"})
-    stubborn = dead.directory / "storage-pools/slow"
-    subprocess.run(["chattr", "+i", stubborn], check=True)
-    try:
-        with pytest.raises(ApiError, match="not permitted"):
+    with dead.read_only(dead.mounted / "storage-pools/slow"):
+        with pytest.raises(ApiError, match="resource busy"):
             dead.delete("/1.0/storage-pools/slow")
         dead.delete("/1.0/storage-pools/other")
         assert dead.get("/internal/cluster/status")["unknown"] == dead.get("/internal/unknown") == []
-    finally:
-        subprocess.run(["chattr", "-i", stubborn], check=True)

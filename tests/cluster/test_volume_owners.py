@@ -2,7 +2,6 @@
 
 import json
 import os
-import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -228,10 +227,8 @@ def test_nothing_is_made_of_a_volume_whose_shift_has_failed(
     """Snapshots and copies had half of their owners wrong for good, and so had a volume that was moved."""
     (files, disk), url = on_btrfs, "/1.0/storage-pools/fast/volumes/custom"
     copy = {"name": "copied", "source": {"type": "copy", "name": "vol", "pool": "fast"}}
-    subprocess.run(["chattr", "+i", files / "a/odd"], check=True)
-    with pytest.raises(ApiError, match="cannot be changed"):
+    with server.read_only(files), pytest.raises(ApiError, match="cannot be changed"):
         launch("other", OTHER, data=disk)
-    subprocess.run(["chattr", "-i", files / "a/odd"], check=True)
     for path, body in (("", copy), ("/vol/snapshots", {"name": "s"}), ("/vol", {"name": "moved", "pool": "default"})):
         with pytest.raises(ApiError, match="are half changed"):
             server.post(url + path, body)

@@ -2,10 +2,8 @@
 
 import json
 import os
-import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -188,19 +186,10 @@ def user(pool: Pool, cluster_fingerprint: str) -> Iterator[str]:
     pool.api.delete("/1.0/profiles/data")
 
 
-@contextmanager
-def _immutable(path: Path) -> Iterator[None]:
-    subprocess.run(["chattr", "+i", path], check=True)
-    try:
-        yield
-    finally:
-        subprocess.run(["chattr", "-i", path], check=True)
-
-
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_nobody_gets_a_volume_whose_refresh_has_failed_half_way(pool: Pool, user: str) -> None:
     pool.copy("v/older", "default/w")
-    with _immutable(pool.path() / "state"):
+    with pool.cluster[2].read_only(pool.path()):
         with pytest.raises(ApiError, match="rsync"):
             pool.api.post(f"{pool.url}?target=m2", {"name": "v", "source": {"name": "w", "refresh": True}})
         assert b"is being restored" in pool.api.lxc("start", user, check=False).stderr
@@ -216,7 +205,7 @@ def test_nobody_gets_a_volume_whose_refresh_has_failed_half_way(pool: Pool, user
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
 def test_another_restore_takes_the_place_of_one_that_fails(pool: Pool) -> None:
     pool.keep("newest")
-    with _immutable(pool.path() / "state"):
+    with pool.cluster[2].read_only(pool.path()):
         with pytest.raises(ApiError, match="rsync"):
             pool.api.put(f"{pool.url}/v", {"restore": "older"})
         with pytest.raises(ApiError, match="is being restored"):

@@ -94,6 +94,18 @@ class Daemon:
         assert self.process is not None
         return Path(f"/proc/{self.process.pid}/root{self.directory}")
 
+    @contextmanager
+    def read_only(self, path: Path) -> Iterator[None]:
+        """Make a directory below `mounted` read-only for the daemon, so that changes to its files fail."""
+        assert self.process is not None
+        inside = str(self.directory / path.relative_to(self.mounted))
+        enter = ("nsenter", "--target", str(self.process.pid), "--mount")
+        run(*enter, "mount", "--bind", "-o", "ro", inside, inside)
+        try:
+            yield
+        finally:
+            run(*enter, "umount", "--lazy", inside)
+
     @property
     def address(self) -> str:
         """host:port of its API over TLS."""
