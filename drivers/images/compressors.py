@@ -37,6 +37,8 @@ def command(name: str) -> tuple[str, ...]:
         return ()
     if program in ("gzip", "pigz"):
         options.append("-n")  # Else the time is in the head, and equal content has another fingerprint.
+    if program == "xz":  # All CPUs, as is xz's own default from version 5.6. A client's -T comes later and wins.
+        options.insert(0, "-T0")
     if program == "lzma":  # On Debian it is a symlink through /etc/alternatives, which the sandbox does not have.
         program, options = "xz", ["--format=lzma", *options]
     return (program, "-c", *options)
