@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from lxdnode.drivers.images.templating.tags import parse, render
+from lxdnode.drivers.images.templating.tags import render
 from lxdnode.drivers.images.templating.values import TemplateError
 
 DEFAULT_PATTERN = "snap%d"
@@ -28,6 +28,8 @@ _ALIASES = {
 _MAX_LENGTH = 500
 """Of either value. Both are parsed in the event loop, and can come from an untrusted backup."""
 _RENDER_SECONDS = 1.0
+_CHECK_SECONDS = 0.1
+"""CPU time for the trial rendering of a pattern, which runs in the event loop."""
 
 
 def _entries(schedule: str) -> list[str]:
@@ -98,16 +100,19 @@ def local_zone() -> tzinfo:
         return UTC
 
 
+@lru_cache(maxsize=1024)
 def check_pattern(pattern: str) -> None:
-    """Raise ValueError unless a value is a template with at most one `%d`."""
+    """Raise ValueError unless a value is a template with at most one `%d` that renders to a snapshot name."""
     if len(pattern) > _MAX_LENGTH:
         raise ValueError(f"Invalid snapshots.pattern: it is longer than {_MAX_LENGTH} characters")
     if pattern.count("%d") > 1:
         raise ValueError("Snapshot pattern may contain '%d' only once")
     try:
-        parse(pattern)
+        name = render(pattern, {"creation_date": datetime.now(UTC)}, time.thread_time() + _CHECK_SECONDS)
     except TemplateError as error:
         raise ValueError(f'Invalid snapshots.pattern "{pattern}": {error}') from None
+    if pattern and (name in ("", ".", "..") or "/" in name):
+        raise ValueError(f'Invalid snapshots.pattern "{pattern}": "{name}" is not a valid snapshot name')
 
 
 def snapshot_name(pattern: str, created_at: datetime, existing: Collection[str]) -> str:

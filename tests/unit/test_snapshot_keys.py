@@ -73,6 +73,9 @@ def test_daylight_saving_time_neither_skips_nor_doubles(monkeypatch: pytest.Monk
         ("schedule.stopped", "maybe", "Invalid value for a boolean"),
         ("pattern", "a%d-%d", "may contain '%d' only once"),
         ("pattern", "{{ creation_date", "Invalid snapshots.pattern"),
+        ("pattern", "a/b", "not a valid snapshot name"),
+        ("pattern", "{{ nothing }}", "not a valid snapshot name"),
+        ("pattern", "{{ creation_date.year }}x", "a time has no method 'year'"),
         ("expiry", "soon", "Invalid expiry expression"),
     ],
 )
@@ -88,6 +91,8 @@ def test_an_invalid_value_is_refused(key: str, value: str, message: str) -> None
         ("snap%d", ["snap0", "snap7", "snapshot", "other9"], "snap8"),
         ("a.%d.b", ["a.1.b", "a.5.c", "a.b"], "a.2.b"),
         ("{{ creation_date|date:'2006-01-02_15-04' }}", [], "2030-01-07_00-00"),
+        ('s-{{ creation_date.Format("20060102") }}-%d', [], "s-20300107-0"),
+        ("{{ creation_date.UTC.Year }}-{{ creation_date.Month }}-{{ creation_date.Day() }}", [], "2030-January-7"),
         ("fixed", [], "fixed"),
         ("fixed", ["fixed"], "fixed-0"),
         ("fixed", ["fixed", "fixed-0"], "fixed-1"),

@@ -6,9 +6,12 @@ import math
 import operator
 import re
 from collections.abc import Callable, Mapping
+from datetime import datetime
+from functools import partial
 from typing import Any
 
 from lxdnode.drivers.images.templating.filters import FILTERS
+from lxdnode.drivers.images.templating.goformat import TIME_METHODS
 from lxdnode.drivers.images.templating.values import (
     Evaluate,
     Rendering,
@@ -283,7 +286,10 @@ def _variable(tokens: Tokens) -> Evaluate:
     def resolve(r: Rendering) -> Any:
         found = r.scope.get(name)
         for part in parts:
-            found = _part(found, part) if isinstance(part, str) else _call(r, name, found, part)
+            if isinstance(part, str):
+                found = _part(_call(r, name, found, []) if isinstance(found, partial) else found, part)
+            else:
+                found = _call(r, name, found, part)
         return _call(r, name, found, []) if callable(found) else found
 
     return _counted(resolve)
@@ -294,7 +300,11 @@ def _key(tokens: Tokens) -> str:
 
 
 def _part(value: Any, key: str) -> Any:
-    """Look up a map entry, a list element or a byte of a string, but never a Python attribute."""
+    """Look up a map entry, a list element, a byte of a string or a method of a time, but never a Python attribute."""
+    if isinstance(value, datetime):
+        if key not in TIME_METHODS:
+            raise TemplateError(f"a time has no method {key!r}. Use one of {', '.join(TIME_METHODS)}")
+        return partial(TIME_METHODS[key], value)
     if isinstance(value, Mapping):
         return value.get(key)
     if not isinstance(value, list | str) or not key.isdecimal():

@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import Callable, Mapping
-from datetime import datetime
+from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
 
@@ -128,6 +128,22 @@ def format_time(layout: str, time: datetime) -> str:
     """Format a time like Go's `time.Format`. A time without a zone is taken as local time."""
     aware = time if time.tzinfo else time.astimezone()
     return _LAYOUT.sub(lambda match: _TIME_PARTS[match.lastgroup or ""](match[0], aware), layout)
+
+
+TIME_METHODS: dict[str, Callable[..., Any]] = {
+    "Format": lambda time, layout: format_time(shown(layout), time),
+    "UTC": lambda time: time.astimezone(UTC),
+    "Unix": lambda time: int(time.timestamp()),
+    "Year": lambda time: time.year,
+    "YearDay": lambda time: time.timetuple().tm_yday,
+    "Month": lambda time: format_time("January", time),
+    "Weekday": lambda time: format_time("Monday", time),
+    "Day": lambda time: time.day,
+    "Hour": lambda time: time.hour,
+    "Minute": lambda time: time.minute,
+    "Second": lambda time: time.second,
+}
+"""The methods of Go's `time.Time` that a template can call."""
 
 
 def _zone(element: str, time: datetime) -> str:
