@@ -55,9 +55,17 @@ _RETURN_HOOK = (
 )
 """Takes such interfaces back while liblxc still holds the network of a container that has ended, or has not started."""
 
-_STOP_HOOK = 'echo "$LXC_TARGET" > "$0"; test "$LXC_TARGET" != reboot'
-"""Notes whether the container stopped or wants a reboot, and fails for a reboot: then liblxc does not restart it
-with the old configuration but ends, and the daemon starts it with the new one. Inline, since nothing is faster."""
+_STOP_HOOK = (
+    'read -r init rest < "/proc/$PPID/task/$PPID/children"; read -r stat < "/proc/$init/stat"; '
+    'test "${stat##* }" != 1 || LXC_TARGET=reboot; echo "$LXC_TARGET" > "$0"; test "$LXC_TARGET" != reboot'
+)
+"""Post-stop hook that records whether the container stopped or asked for a reboot.
+
+It fails on a reboot, so that liblxc exits and the daemon starts the container with its current configuration.
+
+After a CRIU restore, liblxc always reports a stop, but it has not reaped init yet. The last field of the zombie's
+/proc/PID/stat is then 1 (SIGHUP) for a reboot, see reboot(2). The hook is inline shell, which starts fastest.
+"""
 
 _ENDS = "\n\r\0"
 """What ends a line of the configuration for liblxc, and the last one all of it."""

@@ -9,7 +9,7 @@ import re
 import signal
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +24,8 @@ from lxdnode.drivers.host.load import scaled_timeout
 from lxdnode.drivers.runtime import checkpoint, precopy
 from lxdnode.drivers.runtime.configure import PAYLOAD, Configuration, group_names, render
 from lxdnode.drivers.runtime.criu_images import Pages
+from lxdnode.drivers.runtime.inside import namespace_of
+from lxdnode.drivers.runtime.netlink import network_namespace
 from lxdnode.drivers.runtime.options import Subject
 from lxdnode.drivers.runtime.process import (
     Process,
@@ -233,6 +235,8 @@ class Runtime:
         running = await self.hold(configuration.name, int(pid), configuration.stopped)
         if running is None:
             raise DriverError(f"Container {configuration.name} ended right after its start")
+        if state is not None:
+            await trio.to_thread.run_sync(_write_network_sysctls, running, configuration.sysctls)
         return running
 
     async def _ask_to_start(self, name: str, file: Path) -> str:
@@ -341,6 +345,17 @@ class Runtime:
         with contextlib.suppress(DriverError):  # The host is slow, or root inside holds it up: it goes on alone.
             await reach(name, groups.remember)
         return Running(name, init, monitor, groups, stopped, started, is_hook) if groups.name or init.alive else None
+
+
+def _write_network_sysctls(running: Running, sysctls: Mapping[str, str]) -> None:
+    """Set the `net.*` sysctls of a restored container. CRIU saves few of them, and liblxc sets none on a restore."""
+    for name, value in sysctls.items():
+        if name.startswith("net."):
+            try:
+                with namespace_of(running.init, "net") as net, network_namespace(f"/proc/self/fd/{net}"):
+                    Path("/proc/sys", name.replace(".", "/")).write_text(value)
+            except (OSError, DriverError) as error:  # Failing now would lose the restored processes.
+                logger.warning("cannot set sysctl after restore", container=running.name, key=name, error=str(error))
 
 
 async def _comes_soon(event: trio.Event) -> bool:

@@ -68,6 +68,18 @@ def test_processes_come_back_to_the_limits_of_today(counter: Counter) -> None:
 
 @can
 @pytest.mark.lab
+def test_a_restored_container_has_its_sysctls_and_can_reboot(counter: Counter) -> None:
+    counter.api.patch(counter.url, {"config": {"linux.sysctl.net.core.somaxconn": "777"}})
+    counter.change("stop", stateful=True)
+    counter.change("start", stateful=True)
+    assert counter.run("grep -x 777 /proc/sys/net/core/somaxconn") == 0
+    restored = counter.api.get(f"{counter.url}/state")["pid"]
+    counter.run("(sleep 1; reboot -f) > /dev/null 2>&1 &")
+    within(30, "it has a new init", lambda: counter.api.get(f"{counter.url}/state")["pid"] not in (restored, 0, -1))
+
+
+@can
+@pytest.mark.lab
 def test_processes_go_on_where_a_snapshot_was_made(counter: Counter) -> None:
     counter.api.ask("POST", f"{counter.url}/snapshots", {"name": "s", "stateful": True}, timeout=300)
     assert counter.api.get(f"{counter.url}/snapshots/s")["stateful"] is True
