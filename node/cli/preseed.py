@@ -10,6 +10,13 @@ from lxdnode.node.cli.client import ApiError, Client
 
 Preseed = dict[str, Any]
 _SECTIONS = ("config", "networks", "storage_pools", "profiles", "cluster")
+_COMMON_FIELDS = {"name", "description", "config", "project", "used_by"}
+_FIELDS = {
+    "networks": _COMMON_FIELDS | {"type", "managed", "status", "locations"},
+    "storage_pools": _COMMON_FIELDS | {"driver", "status", "locations"},
+    "profiles": _COMMON_FIELDS | {"devices"},
+}
+"""The fields of each section's entries. Read-only ones are ignored, so that the output of `lxc ... show` works."""
 
 
 def apply(client: Client, preseed: Preseed) -> None:
@@ -17,6 +24,9 @@ def apply(client: Client, preseed: Preseed) -> None:
     for section, content in preseed.items():
         if content and section not in _SECTIONS:
             raise ApiError(f'Cannot apply the preseed: section "{section}" is not supported. Remove it', 400)
+    for section, fields in _FIELDS.items():
+        for item in preseed.get(section) or []:
+            _check_entry(section, item, fields)
     undo: list[Callable[[], object]] = []
     try:
         _apply_config(client, preseed.get("config") or {}, undo)
@@ -31,6 +41,16 @@ def apply(client: Client, preseed: Preseed) -> None:
         for step in reversed(undo):
             step()
         raise
+
+
+def _check_entry(section: str, item: object, fields: set[str]) -> None:
+    if not isinstance(item, dict) or not isinstance(item.get("name"), str):
+        raise ApiError(f'Cannot apply the preseed: every entry of "{section}" needs a name', 400)
+    entry = f'Cannot apply the preseed: entry "{item["name"]}" of "{section}"'
+    if unknown := sorted(map(str, item.keys() - fields)):
+        raise ApiError(f'{entry} has the unknown field "{unknown[0]}"', 400)
+    if (item.get("project") or "default") != "default":
+        raise ApiError(f'{entry} is in project "{item["project"]}", but only "default" is supported', 400)
 
 
 def _apply_config(client: Client, config: dict[str, Any], undo: list[Callable[[], object]]) -> None:

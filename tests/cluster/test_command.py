@@ -75,6 +75,9 @@ def test_auto_sets_up_a_server_and_a_failing_preseed_leaves_nothing(servers: Clu
     assert (failed.returncode, failed.stderr.decode().strip()) == (1, "Error: Unknown configuration key: nope")
     assert second.get("/1.0")["config"] == {}
     assert second.get("/1.0/storage-pools") == []
+    for entry, message in (({"confg": {}}, b'unknown field "confg"'), ({"project": "web"}, b'is in project "web"')):
+        preseed = json.dumps({"profiles": [{"name": "default", **entry}]}).encode()
+        assert message in second.command("init", "--preseed", stdin=preseed, check=False).stderr
     both = second.command("init", "--auto", "--preseed", check=False)
     assert both.returncode == 2
 
