@@ -5,7 +5,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from lxdnode.drivers.config import Key, boolean, is_true, parse_integer, parse_size, size
+from lxdnode.drivers.config import Key, boolean, is_false, is_true, parse_integer, parse_size, size
 from lxdnode.drivers.devices import sources
 from lxdnode.drivers.devices.device import Device, DeviceType, Part, Plug
 from lxdnode.drivers.devices.unix import permit
@@ -69,7 +69,7 @@ def _start(plug: Plug) -> list[Part]:
         return []
     source = plug.path or Path(disk["source"])
     if not sources.exists(source, plug.pools):
-        if is_true(disk.get("optional")):
+        if is_true(disk.get("optional")) or is_false(disk.get("required")):
             return []
         raise DriverError(f"Missing source '{disk['source']}' for disk '{plug.name}'")
     recursive, read_only = is_true(disk.get("recursive")), is_true(disk.get("readonly"))
@@ -154,9 +154,13 @@ DISK = DeviceType(
         Key("size", size, live=True, doc="Quota of the root disk"),
         Key("readonly", boolean, "false"),
         Key("optional", boolean, "false", doc="Whether the source may be missing"),
+        Key("required", boolean, "true", doc="Whether the source must exist; the inverse of `optional`"),
         Key("recursive", boolean, "false", doc="Whether mounts below the source come along"),
         Key("propagation", propagation, "private", extension="container_mount_propagation"),
-        Key("boot.priority", live=True, doc="For virtual machines only; LXD ignores it for containers too"),
+        *(
+            Key(name, live=True, doc="For virtual machines only; LXD ignores it for containers too")
+            for name in ("boot.priority", "size.state", "io.cache", "io.bus")
+        ),
         Key("limits.read", rate, live=True, doc="Bytes per second, or `Niops`"),
         Key("limits.write", rate, live=True, doc="Bytes per second, or `Niops`"),
         Key("limits.max", rate, live=True, doc="Both directions"),

@@ -8,11 +8,14 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.devices.device import Device
 from lxdnode.drivers.devices.disk import is_root
+from lxdnode.drivers.devices.filtering import IP_FILTERS
 from lxdnode.drivers.devices.nic import wired
 from lxdnode.drivers.devices.registry import root_disk, validate_devices, without_kept_keys
 from lxdnode.drivers.network.addresses import is_within
+from lxdnode.drivers.network.fan import is_fan
 from lxdnode.drivers.network.keys import is_set
 from lxdnode.node.containers.records import Config, Container, Devices, Expanded, overlay
 from lxdnode.node.errors import Invalid, NodeError, NotFound
@@ -110,7 +113,7 @@ def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> 
     of the container has it: this one would get none, or a random one."""
     given = [(nic["parent"], nic[key]) for _, nic, key in _static(devices)]
     for name, nic, key in _static({name: device for name, device in devices.items() if device != old.get(name)}):
-        words = _misplaced(view, member, nic, key)
+        words = _misplaced(view, member, nic, key) or _unserved(view, member, nic, key)
         if given.count((nic["parent"], nic[key])) > 1:
             words = f'IP address "{nic[key]}" already defined on another NIC'
         if words:
@@ -122,6 +125,12 @@ def check_start(view: View, found: Expanded) -> None:
     for name, nic, key in _static(found.devices):
         if words := _misplaced(view, found.container.member, nic, key):
             raise NodeError(f'Failed start validation for device "{name}": {words}')
+
+
+def unserved_addresses(view: View, found: Expanded) -> list[str]:
+    """Return a description of each static address of a container that its network does not hand out."""
+    reasons = ((name, _unserved(view, found.container.member, nic, key)) for name, nic, key in _static(found.devices))
+    return [f"{name}: {reason}" for name, reason in reasons if reason]
 
 
 def _static(devices: Devices) -> Iterator[tuple[str, Device, str]]:
@@ -141,6 +150,26 @@ def _misplaced(view: View, member: int, nic: Device, key: str) -> str:
     if "/" not in subnet or is_within(nic[key], subnet):
         return ""
     return f'Device IP address "{nic[key]}" not within network "{nic["parent"]}" subnet'
+
+
+def _unserved(view: View, member: int, nic: Device, key: str) -> str:
+    """Return LXD's error if neither a DHCP server nor an IP filter would use a static address, or else ""."""
+    if is_true(nic.get(IP_FILTERS[key])):
+        return ""
+    id = network_rules.find_id(view, nic["parent"])
+    if (network := view.get(NETWORKS, id) if id else None) is None:
+        return f"Cannot use manually specified {key} when using unmanaged parent bridge"
+    config = network.whole(member)
+    if key == "ipv4.address":
+        is_served = (is_set(config, key) or is_fan(config)) and not is_false(config.get("ipv4.dhcp"))
+        condition = "DHCP is disabled"
+    else:
+        is_served = is_set(config, key) and not is_false(config.get("ipv6.dhcp"))
+        is_served = is_served and is_true(config.get("ipv6.dhcp.stateful"))
+        condition = 'DHCP or "ipv6.dhcp.stateful" are disabled'
+    if is_served:
+        return ""
+    return f'Cannot specify "{key}" when {condition} (unless using {IP_FILTERS[key]}) on network "{nic["parent"]}"'
 
 
 def pool_of(devices: Devices) -> str:

@@ -100,7 +100,7 @@ def test_a_source_that_is_missing_changes_nothing_unless_it_is_optional(make: Ma
     with pytest.raises(ApiError, match=r"^Missing source '/no/such' for disk 'one'$"):
         box.plug(one=disk)
     assert "one" not in box.api.get(box.url)["devices"]
-    box.plug(one=disk | {"optional": "true"})
+    box.plug(one=disk | {"optional": "true"}, two=disk | {"path": "/two", "required": "false", "io.cache": "none"})
     box.restart()
 
 

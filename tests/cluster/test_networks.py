@@ -163,6 +163,10 @@ def test_containers_use_a_network_and_have_leases(cluster: Cluster, image: bytes
         cluster[1].patch("/1.0/containers/leased", {"devices": {"eth0": nic | {"ipv4.address": "10.99.0.7"}}})
     with pytest.raises(ApiError, match='for "eth1": IP address "10.95.0.89" already defined on another NIC$'):
         cluster[1].patch("/1.0/containers/leased", {"devices": {"eth1": nic | {"ipv4.address": "10.95.0.89"}}})
+    with pytest.raises(ApiError, match='Cannot specify "ipv6.address" when DHCP or "ipv6.dhcp.stateful" are disabled'):
+        cluster[1].patch("/1.0/containers/leased", {"devices": {"eth0": nic | {"ipv6.address": "fd42::7"}}})
+    with pytest.raises(ApiError, match="ipv4.address when using unmanaged parent bridge"):
+        cluster[1].patch("/1.0/containers/leased", {"devices": {"eth0": nic | {"parent": "unmanaged"}}})
     cluster[1].patch("/1.0/containers/leased", {"devices": {"eth0": nic}})
     leases = cluster[1].get(f"{NETWORKS}/lxdbr0/leases")
     assert [(one["hostname"], one["address"], one["type"]) for one in leases] == [("leased", "10.95.0.77", "static")]

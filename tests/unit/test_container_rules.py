@@ -93,7 +93,7 @@ def test_a_profile_may_get_a_root_disk_that_its_containers_do_not_rely_on(world:
 
 def test_imported_unsupported_keys_are_kept_and_do_not_block_edits(world: World) -> None:
     newer = {"cluster.evacuate": "stop", "limits.memory": "1GB"}
-    plugged = {"root": ROOT["root"] | {"io.bus": "nvme"}}
+    plugged = {"root": ROOT["root"] | {"io.future": "nvme"}}
     with pytest.raises(NodeError, match="Unknown configuration key: cluster.evacuate"):
         world.create("asked", config=newer)
     world.create("c1", config=newer, devices=plugged, was=(newer, plugged))
@@ -101,8 +101,8 @@ def test_imported_unsupported_keys_are_kept_and_do_not_block_edits(world: World)
     assert expand(world.view, "c1").container.devices == plugged
     with pytest.raises(NodeError, match="Unknown configuration key: cluster.evacuate"):
         world.update("c1", config={"cluster.evacuate": "migrate"})
-    with pytest.raises(NodeError, match="Invalid device configuration key for disk: io.cache"):
-        world.update("c1", devices={"root": plugged["root"] | {"io.cache": "none"}})
+    with pytest.raises(NodeError, match="Invalid device configuration key for disk: io.other"):
+        world.update("c1", devices={"root": plugged["root"] | {"io.other": "none"}})
     world.do(lambda draft: rules.check_with_profiles(draft, "c1", HOST))
     world.do(lambda draft: profile_rules.create(draft, Profile(name="new", config={"boot.debug_edk2": "true"})))
     world.update("c1", config={}, devices=ROOT, profiles=["default", "new"])

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
 import msgspec
+import structlog
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network import fan, keys
@@ -22,6 +23,7 @@ from lxdnode.node.networks.records import NETWORKS
 from lxdnode.node.node import Node
 from lxdnode.node.store.documents import Draft, View
 
+logger = structlog.get_logger(__name__)
 Addresses = Mapping[tuple[str, str], users.Nic]
 """(bridge, IP or MAC address) -> the NIC that has it."""
 
@@ -71,6 +73,8 @@ class AddressGuard:
     async def starting(self, found: Expanded) -> AsyncIterator[None]:
         """Reserve a container's addresses while it starts."""
         configuration.check_start(self._node.store.view(), found)
+        for reason in configuration.unserved_addresses(self._node.store.view(), found):
+            logger.warning("static address has no effect", container=found.name, reason=reason)
         wanted = _addresses(users.nics_of(found))
         with self._reserve(found, wanted):
             rivals = dict(self._rivals(found, wanted))
