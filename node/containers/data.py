@@ -18,9 +18,10 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import intents, names, source
 from lxdnode.node.containers.backups.files import remove as remove_backups
-from lxdnode.node.containers.intents import VOLUMES, SnapshotWork, VolumeWork, check_owners
+from lxdnode.node.containers.intents import VOLUMES, SnapshotWork, VolumeWork
 from lxdnode.node.containers.records import BACKUPS, CONTAINERS, SNAPSHOTS, Container, Expanded, Snapshot, expand
 from lxdnode.node.containers.running.runner import Runner
+from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.containers.snapshots.pauses import pause
 from lxdnode.node.containers.source import Origin
 from lxdnode.node.durable import left_work
@@ -83,8 +84,10 @@ class Data:
         match origin:
             case source.Copy():
                 await self._copy(pool, name, size, origin)
-            case source.SnapshotCopy(id=id, container=copied, snapshot=snapshot):
+            case source.SnapshotCopy(id=id, snapshot=snapshot):
                 async with self._node.locks.hold(id, "copy"):
+                    copied = intents.current(self._node, id)
+                    snapshot_rules.find(self._node.store.view(), id, snapshot)  # It may have been deleted meanwhile.
                     await storage.snapshots.become_container(pool, name, copied.pool, copied.name, snapshot, size)
             case source.Migration():
                 await origin.sink.fill(pool, name, size)
@@ -101,9 +104,9 @@ class Data:
         """Copies a container with its snapshots, perhaps into another pool."""
         snapshots = [snapshot.name for snapshot in origin.snapshots]
         async with self._node.locks.hold(origin.id, "copy"):
-            check_owners(self._node.notes, origin.id)
+            copied = intents.readable(self._node, origin.id)
             still = pause(self._runner.live(origin.id))
-            await self._storage.copy_container(pool, name, origin.container, snapshots, size, still)
+            await self._storage.copy_container(pool, name, copied, snapshots, size, still)
 
     async def _unpack(self, pool: str, name: str, size: str, origin: source.Archive) -> None:
         if origin.backend:

@@ -7,9 +7,10 @@ from typing import Literal
 
 import msgspec
 
-from lxdnode.node.containers.records import CONTAINERS
+from lxdnode.node.containers.records import CONTAINERS, Container, expand
 from lxdnode.node.durable import Notes
 from lxdnode.node.errors import NodeError, Unavailable
+from lxdnode.node.node import Node
 from lxdnode.node.store.documents import View
 
 VOLUMES, SHIFTS, CHECKPOINTS, SNAPSHOTS, MOVES = "containers", "owners", "checkpoints", "snapshots", "moves"
@@ -94,6 +95,25 @@ def check_owners(notes: Notes, id: str) -> None:
         raise NodeError(
             "The owners of the container's files are half changed: start it, which finishes that, or restore a snapshot"
         )
+
+
+def current(node: Node, id: str) -> Container:
+    """Return the record of a container after its lock was acquired. The previous holder may have changed it.
+
+    Raises:
+        NotFound: The container has been deleted.
+        NodeError: The container is on another member now.
+    """
+    container = expand(node.store.view(), id).container
+    if container.member != node.member:
+        raise NodeError(f"Container '{container.name}' has just moved to another member. Repeat the command")
+    return container
+
+
+def readable(node: Node, id: str) -> Container:
+    """Like `current`, for a caller that copies the container's files: also refuse an unfinished ID shift."""
+    check_owners(node.notes, id)
+    return current(node, id)
 
 
 def check_finished(notes: Notes, id: str) -> None:

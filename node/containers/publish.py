@@ -19,7 +19,7 @@ from lxdnode.drivers.images import metadata
 from lxdnode.drivers.images.architectures import canonical
 from lxdnode.drivers.images.metadata import Metadata
 from lxdnode.drivers.images.pack import pack
-from lxdnode.node.containers.intents import check_owners
+from lxdnode.node.containers.intents import readable
 from lxdnode.node.containers.records import CONTAINERS, STOPPED, Expanded, expand
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import NodeError
@@ -60,7 +60,7 @@ async def publish(
             await locks.enter_async_context(node.locks.hold("publish", source.name))
             await locks.enter_async_context(node.locks.hold(id, "publish"))
         if not snapshot:
-            check_owners(node.notes, id)
+            readable(node, id)
         found = _find(node.store.view(), id, snapshot)
         compressor = source.compressor or node.settings.get("images.compression_algorithm")
         shifted = decode(found.status.volatile.get(_SHIFTED, ""))

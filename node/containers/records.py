@@ -9,7 +9,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.devices.filtering import IP_FILTERS
 from lxdnode.drivers.host.idmap import IdMap, decode
 from lxdnode.drivers.images.architectures import host_architectures
-from lxdnode.node.errors import NotFound
+from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.documents import Record, Table, View
 
@@ -153,6 +153,14 @@ class Expanded:
     def idmap(self) -> IdMap:
         """The map of its next start; the empty one of a privileged container."""
         return decode(self.status.volatile.get("volatile.idmap.next", ""))
+
+
+def check_created(container: Container) -> None:
+    """Raise NodeError while a container is being created, moved or deleted."""
+    if container.phase == "moving":
+        raise NodeError("Container is busy running a move operation")
+    if container.phase != "created":
+        raise NodeError(f"Container '{container.name}' is being created or deleted")
 
 
 def expand(view: View, id: str) -> Expanded:

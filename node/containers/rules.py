@@ -31,6 +31,7 @@ from lxdnode.node.containers.records import (
     Expanded,
     Snapshot,
     Status,
+    check_created,
     expand,
     overlay,
 )
@@ -165,8 +166,7 @@ def update(
     """Puts another configuration into a container; `fields` are description, ephemeral and architecture. `is_restored`:
     it had that one before."""
     old = expand(draft, id)
-    if old.container.phase != "created":
-        raise NodeError(f"Container '{old.name}' is being made or deleted")
+    check_created(old.container)
     found = configuration.find_profiles(draft, profiles)
     configuration.check_reliance(old.container.devices, devices, [profile for _, profile in found])
     own, kept = volatile.split(filled(config))

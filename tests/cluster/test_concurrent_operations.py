@@ -347,6 +347,16 @@ def test_snapshots_are_protected_while_a_running_container_is_exported(member: D
     member.delete(f"{URL}/snapshots/s0")
 
 
+def test_copy_that_waited_for_a_move_says_where_the_container_went(member: Daemon) -> None:
+    create(member, "default", running=False)
+    with held(member, SENDING, "POST", f"{URL}?target=m2", {"migration": True}) as move:
+        copy = begin(member, "POST", "/1.0/instances?target=m1", COPY)
+        with pytest.raises(ApiError, match="busy running a move operation"):
+            member.post(f"{URL}/backups", {"name": "b"})
+    assert error_of(member, move) == ""
+    assert "has just moved to another member" in error_of(member, copy)
+
+
 def test_ephemeral_container_stopped_during_a_copy_is_deleted_afterwards(member: Daemon) -> None:
     create(member, "default", running=True, ephemeral=True)
     with held(member, [*COPYING], "POST", "/1.0/instances", COPY) as operation:
@@ -375,7 +385,10 @@ INTERRUPTED: dict[str, tuple[Sequence[str], Sequence[str]]] = {
     "move c1 --target m2": (SENDING, ()),
     "publish c1": (["tar"], ()),
     "import {tmp}/c1.tar c2": (["/volume"], ["export c1 {tmp}/c1.tar --compression none"]),
-    "storage volume copy default/v1 default/v2": (COPYING, ["storage volume create default v1 --target m1"]),
+    "storage volume copy default/v1 default/v2 --target m1 --destination-target m1": (
+        COPYING,
+        ["storage volume create default v1 --target m1"],
+    ),
     "storage volume copy default/v1 other:default/v2 --mode relay": (
         SENDING,
         ["storage volume create default v1 --target m1"],

@@ -66,6 +66,8 @@ _NODE = {"type": "unix-char", "source": "/dev/zero", "path": "/dev/zz"}
 def test_a_value_that_the_host_cannot_take_is_that_devices_failure_and_changes_nothing(make: Make) -> None:
     box = make()
     before = box.api.get(box.url)
+    with pytest.raises(ValueError, match="embedded null") as null:  # The text depends on Python's version.
+        Path("a\0b").mkdir()
     for entry, words in (
         (_NODE | {"mode": "7" * 30}, f"Bad mode {'7' * 30} in device /dev/zz"),
         (_NODE | {"mode": "-7"}, "Bad mode -7 in device /dev/zz"),
@@ -73,7 +75,7 @@ def test_a_value_that_the_host_cannot_take_is_that_devices_failure_and_changes_n
         (_NODE | {"major": "9" * 20, "minor": "1"}, f"Bad major {'9' * 20} in device /dev/zz"),
         (_NODE | {"path": "/dev/" + "x" * 300}, "Device 'd.1' cannot be added: "),
         (_PROXY | {"listen": "unix:/x", "mode": "abc"}, "Bad mode abc in device unix:/x"),
-        ({"type": "disk", "source": "/tmp", "path": "/a\0b"}, "Device 'd.1' cannot be added: embedded null byte"),
+        ({"type": "disk", "source": "/tmp", "path": "/a\0b"}, f"Device 'd.1' cannot be added: {null.value}"),
     ):
         with pytest.raises(ApiError, match=f"^{re.escape(words)}"):
             box.plug(**{"d.1": entry})

@@ -309,7 +309,7 @@ def test_references_equal_a_full_scan(steps: list[tuple[str, str, list[str]]]) -
 def test_a_container_is_taken_over_though_its_member_was_lost_while_it_moved(world: World) -> None:
     world.create("c1")
     world.do(lambda draft: move_rules.begin(draft, "c1", "c1", "first"))
-    with pytest.raises(NodeError, match="is being made or deleted"):
+    with pytest.raises(NodeError, match="busy running a move operation"):
         world.do(lambda draft: move_rules.begin(draft, "c1", "c1", "second"))
     world.do(lambda draft: move_rules.begin(draft, "c1", "c1", "second", is_abandoned=True))
     with pytest.raises(NodeError, match="was given up"):

@@ -93,6 +93,7 @@ def test_an_invalid_value_is_refused(key: str, value: str, message: str) -> None
         ("{{ creation_date|date:'2006-01-02_15-04' }}", [], "2030-01-07_00-00"),
         ('s-{{ creation_date.Format("20060102") }}-%d', [], "s-20300107-0"),
         ("{{ creation_date.UTC.Year }}-{{ creation_date.Month }}-{{ creation_date.Day() }}", [], "2030-January-7"),
+        ('{{ 55296|stringformat:"%c" }}', [], "\ufffd"),
         ("fixed", [], "fixed"),
         ("fixed", ["fixed"], "fixed-0"),
         ("fixed", ["fixed", "fixed-0"], "fixed-1"),

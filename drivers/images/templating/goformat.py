@@ -46,7 +46,8 @@ def _convert(value: Any, verb: str, flags: str, precision: int | None) -> str:
         prefix = {"b": "0b", "o": "0", "x": "0x", "X": "0X"}.get(verb, "") if "#" in flags else ""
         return ("-" if value < 0 else sign) + prefix + format(abs(value), verb.replace("v", "d")).zfill(precision or 0)
     if type(value) is int and verb in "cqU":
-        return {"c": chr(value), "q": f"'{chr(value)}'", "U": f"U+{value:04X}"}[verb]
+        character = chr(value) if 0 <= value < 0xD800 or 0xE000 <= value <= 0x10FFFF else "\ufffd"
+        return {"c": character, "q": f"'{character}'", "U": f"U+{value:04X}"}[verb]
     if type(value) is float and verb in "vgG" and precision is None:
         return (sign if value >= 0 else "") + _shortest(value)
     if type(value) is float and verb in "veEfFgG":

@@ -17,7 +17,7 @@ from lxdnode.node.containers.backups import format as backup_format
 from lxdnode.node.containers.backups import rules as backup_rules
 from lxdnode.node.containers.backups import signing
 from lxdnode.node.containers.backups.files import path_of
-from lxdnode.node.containers.intents import check_owners
+from lxdnode.node.containers.intents import readable
 from lxdnode.node.containers.records import Backup, Expanded, Snapshot, expand
 from lxdnode.node.containers.running.runner import Runner
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
@@ -83,7 +83,7 @@ class Backups:
 
     async def _pack_files(self, container: str, id: str, stage: Path, container_only: bool, compressor: str) -> None:
         async with self._node.locks.hold(container, "backup"):
-            check_owners(self._node.notes, container)
+            readable(self._node, container)
             found, live = expand(self._node.store.view(), container), self._runner.live(container)
             volume = self._storage.container_path(found.container.pool, found.name)
             if live:
@@ -105,7 +105,7 @@ class Backups:
     async def _pack_streams(self, container: str, id: str, stage: Path, container_only: bool, compressor: str) -> None:
         async with AsyncExitStack() as stack:
             async with self._node.locks.hold(container, "backup"):
-                check_owners(self._node.notes, container)
+                readable(self._node, container)
                 found, live = expand(self._node.store.view(), container), self._runner.live(container)
                 snapshots = self._snapshots(found, container_only)
                 index, description = await self._describe(found, snapshots, optimized=True)

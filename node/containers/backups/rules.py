@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from lxdnode.node.containers.records import BACKUPS, CONTAINERS, Backup
+from lxdnode.node.containers.records import BACKUPS, CONTAINERS, Backup, check_created
 from lxdnode.node.errors import Invalid, NodeError, NotFound
 from lxdnode.node.store.documents import Draft, View
 
@@ -90,8 +90,7 @@ def _check_free(draft: Draft, container: str, name: str) -> None:
     owner = draft.get(CONTAINERS, container)
     if owner is None:
         raise NotFound
-    if owner.phase != "created":
-        raise NodeError(f"Container '{owner.name}' is being made or deleted")
+    check_created(owner)
     if any(backup.name == name for _, backup in draft.all(BACKUPS, container)):
         raise NodeError(f"backup '{owner.name}/{name}' already exists")
 

@@ -8,7 +8,7 @@ import msgspec
 from lxdnode.drivers.storage.keys import known_volume_keys
 from lxdnode.node.containers import cloud_init, configuration, names, rules, volatile
 from lxdnode.node.containers.backups import rules as backup_rules
-from lxdnode.node.containers.records import CONTAINERS, KIND, STATUS, STOPPED, Container, Status, expand
+from lxdnode.node.containers.records import CONTAINERS, KIND, STATUS, STOPPED, Container, Status, check_created, expand
 from lxdnode.node.containers.snapshots import rules as snapshot_rules
 from lxdnode.node.errors import NodeError, NotFound
 from lxdnode.node.storage.records import POOLS
@@ -28,8 +28,8 @@ def begin(draft: Draft, id: str, name: str, operation: str, *, live: bool = Fals
     along, which need the name that they know. `is_abandoned`: its member is away, and with it what ran there."""
     container = _get(draft, id)
     # Who was moving it may be the one that is away, or have gone as well: what that writes later is refused.
-    if container.phase != "created" and not (is_abandoned and container.phase == "moving"):
-        raise NodeError(f"Container '{container.name}' is being made or deleted")
+    if not (is_abandoned and container.phase == "moving"):
+        check_created(container)
     if rules.is_running(draft, id) and not live and not is_abandoned:
         raise NodeError(RUNNING)
     if live and name != container.name:

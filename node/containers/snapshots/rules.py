@@ -20,6 +20,7 @@ from lxdnode.node.containers.records import (
     Expanded,
     Snapshot,
     Status,
+    check_created,
     overlay,
 )
 from lxdnode.node.containers.volatile import split
@@ -230,8 +231,7 @@ def _owner(draft: Draft, container: str) -> Container:
     owner = draft.get(CONTAINERS, container)
     if owner is None:
         raise NotFound
-    if owner.phase != "created":
-        raise NodeError(f"Container '{owner.name}' is being made or deleted")
+    check_created(owner)
     return owner
 
 

@@ -14,6 +14,7 @@ import structlog
 import trio
 
 from lxdnode.drivers.config import is_false, is_true
+from lxdnode.drivers.errors import DriverError
 from lxdnode.node.containers.lifecycle import SCHEDULED
 from lxdnode.node.containers.records import (
     CONTAINERS,
@@ -171,6 +172,8 @@ class Scheduler:
             await self._snapshots.create_locked(found.id, "", False, self._author)
         except Unavailable as error:  # Containers must be able to start without a quorum.
             logger.error("startup snapshot was not taken", container=found.name, error=str(error))
+        except (NodeError, DriverError) as error:
+            raise NodeError(f"Cannot take the @startup snapshot that snapshots.schedule requires: {error}") from None
 
     @property
     def _author(self) -> str:

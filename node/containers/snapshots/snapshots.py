@@ -17,7 +17,7 @@ from lxdnode.drivers.config import is_true
 from lxdnode.drivers.storage.keys import expiry_time
 from lxdnode.drivers.undo import Undo
 from lxdnode.node.containers import rules
-from lxdnode.node.containers.intents import SNAPSHOTS, SnapshotWork, check_owners
+from lxdnode.node.containers.intents import SNAPSHOTS, SnapshotWork, readable
 from lxdnode.node.containers.lifecycle import SCHEDULED, Lifecycle
 from lxdnode.node.containers.records import CONTAINERS, STOPPED, Container, expand
 from lxdnode.node.containers.records import SNAPSHOTS as SNAPSHOT_RECORDS
@@ -84,8 +84,7 @@ class Snapshots:
             on_confirm(draft)
 
         async with Undo() as undo:
-            check_owners(self._node.notes, container)
-            owner = self._owner(container)
+            owner = readable(self._node, container)
             self._node.store.rehearse(lambda draft: snapshot_rules.reserve(draft, container, id, name))
             await self._volumes.check_free(owner.pool, owner.name, name)
             request = f"snapshot {owner.name}/{name}"
