@@ -144,6 +144,7 @@ BEYOND = (
     # `lxc storage volume snapshot`, `restore`, `info`, and `copy` with --volume-only or --refresh.
     Extension("storage_api_volume_snapshots", "proven"),
     Extension("storage_api_remote_volume_snapshots", "proven"),
+    Extension("storage_api_remote_volume_snapshot_copy", "proven"),
     Extension("custom_volume_snapshot_expiry", "proven"),
     Extension("storage_volume_state", "proven"),
     Extension("custom_volume_refresh", "proven"),

@@ -9,8 +9,9 @@ from lxdnode.api.forward import forward
 from lxdnode.api.request import Call
 from lxdnode.api.responses import empty, etag_of, operation, sync
 from lxdnode.api.route import route
+from lxdnode.api.routes.migrations import send_volume
 from lxdnode.api.routes.volumes import find, locate, url
-from lxdnode.api.types.storage import VolumeSnapshot, VolumeSnapshotPut, VolumeSnapshotsPost
+from lxdnode.api.types.storage import VolumeSnapshot, VolumeSnapshotPost, VolumeSnapshotPut, VolumeSnapshotsPost
 from lxdnode.node.calendar import FIRST, expiry_seconds, moment
 from lxdnode.node.containers.records import CONTAINERS
 from lxdnode.node.containers.snapshots import rules as container_rules
@@ -71,11 +72,18 @@ async def patch_volume_snapshot(call: Call) -> Response:
     return await _change(call, await call.json(VolumeSnapshotPut))
 
 
-@route("POST", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotsPost)
+@route("POST", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotPost)
 async def rename_volume_snapshot(call: Call) -> Response:
-    """Gives a snapshot another name, as an operation."""
-    body, view, name = await call.json(VolumeSnapshotsPost), await call.view(), call.arguments["snapshot"]
+    """Rename a volume snapshot, or start its migration. Returns an operation."""
+    body, view, name = await call.json(VolumeSnapshotPost), await call.view(), call.arguments["snapshot"]
     member, id = _custom(call, view)
+    if body.migration:
+        snapshot_rules.find(view, id, name)
+        if member != call.node.member:
+            return forward(call, member)
+        pool, full_name = call.arguments["pool"], f"{call.arguments['name']}/{name}"
+        source = call.parts.storage.copies.source(pool, full_name, alone=True)
+        return await send_volume(call, pool, full_name, source, body.target)
     snapshot_rules.rename(Draft(view.state), id, name, body.name)  # For its refusals.
     rename = partial(call.parts.storage.volumes.snapshots.rename, id, name, body.name)
     return _operation(call, member, "Renaming", rename)

@@ -124,10 +124,18 @@ class VolumeState(msgspec.Struct):
 
 
 class VolumeSnapshotsPost(msgspec.Struct):
-    """A new snapshot of a volume, or a new name. Without `expires_at` the volume's `snapshots.expiry` counts."""
+    """A new snapshot of a volume. Without `expires_at` the volume's `snapshots.expiry` counts."""
 
     name: str = ""
     expires_at: datetime | None = None
+
+
+class VolumeSnapshotPost(msgspec.Struct):
+    """Rename a volume snapshot, or with `migration` send it to another member or server."""
+
+    name: str = ""
+    migration: bool = False
+    target: Target | None = None
 
 
 class VolumeSnapshotPut(msgspec.Struct):

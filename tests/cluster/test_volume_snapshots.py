@@ -112,6 +112,23 @@ def test_nothing_is_restored_under_a_container_that_runs(pool: Pool, cluster_fin
     pool.api.delete("/1.0/profiles/data")
 
 
+@pytest.mark.extension("storage_api_remote_volume_snapshot_copy")
+@pytest.mark.parametrize("pool", ["dir"], indirect=True)
+def test_a_snapshot_is_migrated_through_its_own_url(pool: Pool) -> None:
+    """Clients newer than 5.0.2 use this request."""
+    body = {"name": "older", "migration": True}
+    sender = json.loads(pool.api.request("POST", f"{pool.url}/v/snapshots/older", body)[2])
+    source = {
+        "type": "migration",
+        "mode": "pull",
+        "operation": f"https://{pool.cluster[2].address}{sender['operation']}",
+        "secrets": sender["metadata"]["metadata"],
+        "certificate": pool.api.get("/1.0")["environment"]["certificate"],
+    }
+    pool.api.post(f"{pool.url}?target=m3", {"name": "one", "source": source})
+    assert pool.states("one", 3) == ["older"]
+
+
 @pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
 def test_a_copy_has_the_snapshots_unless_it_is_told(pool: Pool, pools: dict[str, Pool], member: int) -> None:
     (pool.path() / "link").hardlink_to(pool.path() / "state")
