@@ -175,7 +175,8 @@ def test_no_server_spoils_an_image_by_where_it_cuts_it(site: web.Web, member: Da
         {} if cut == "not at all" else {"Content-Type": "multipart/form-data; boundary=cut"}
     )
     evil = {"type": "image", "protocol": "lxd", "server": site.url, "certificate": pinned, "alias": honest.fingerprint}
-    with pytest.raises(ApiError, match="missing a rootfs|not whole"):
+    # Whether tar already notices the cut while it reads the metadata depends on where this host's image has "BZ".
+    with pytest.raises(ApiError, match="missing a rootfs|not whole|unexpected end of file"):
         member.post(CONTAINERS, {"name": "first", "source": evil})
     member.post(CONTAINERS, {"name": "second", "source": honest.source(alias="bb", certificate=pinned)})
 
