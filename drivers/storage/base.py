@@ -175,7 +175,8 @@ class Driver(ABC):
     def _listed(self) -> Iterator[Volume]:
         for kind in (Kind.CONTAINER, Kind.CUSTOM, Kind.SNAPSHOT, Kind.CUSTOM_SNAPSHOT):
             folder = self.mount_point / DIRECTORIES[kind][0]
-            for path in sorted(folder.glob("*/*" if kind is Kind.SNAPSHOT else "*")):
+            parents = _entries(folder) if kind is Kind.SNAPSHOT else [folder]
+            for path in (path for parent in parents for path in _entries(parent)):
                 yield Volume(kind, str(path.relative_to(folder)))
 
     def place(self, volume: Volume) -> str:
@@ -368,3 +369,11 @@ def close_pool(directory: Path) -> None:
         directory.chmod(0o700)
     except OSError as error:
         raise DriverError(f"{directory} cannot be closed to others: {error.strerror}") from None
+
+
+def _entries(directory: Path) -> list[Path]:
+    """List a directory that may be missing. From Python 3.13, `Path.glob` would also hide I/O errors."""
+    try:
+        return sorted(directory.iterdir())
+    except (FileNotFoundError, NotADirectoryError):
+        return []
