@@ -3,6 +3,7 @@
 Owns their sockets; refuses to know what stands between them."""
 
 import array
+import inspect
 import os
 import socket
 import struct
@@ -19,7 +20,7 @@ def serve(enter: Sequence[str], address: str, user: int | None = None, directory
     host's `user`, with a relative path in `directory`. It answers its address, `<uid of the client>` if that came by a
     unix socket, and what it was told."""
     with subprocess.Popen(
-        [*enter, sys.executable, __file__, "serve", address],
+        [*enter, *_python(), "serve", address],
         stdout=subprocess.PIPE,
         user=user,
         group=user,
@@ -35,7 +36,7 @@ def serve(enter: Sequence[str], address: str, user: int | None = None, directory
 
 def talk(enter: Sequence[str], address: str, words: str) -> str:
     """The answer to some words; AssertionError when nobody answers. `FD` passes a descriptor of /etc/hostname along."""
-    command = [*enter, sys.executable, __file__, "talk", address, words]
+    command = [*enter, *_python(), "talk", address, words]
     done = subprocess.run(command, capture_output=True, text=True, timeout=20)
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -95,6 +96,11 @@ def _talk(address: str, words: str) -> None:
         answer = own.recv(65536)
         assert answer, "closed without an answer"
         print(answer.decode(), end="")
+
+
+def _python() -> list[str]:
+    """Return a command that runs this module as any user. The clone may be unreadable for others, as in /root."""
+    return [os.path.realpath(sys.executable), "-I", "-c", inspect.getsource(sys.modules[__name__])]
 
 
 if __name__ == "__main__":

@@ -85,7 +85,7 @@ def give(receiver: int, pid: int, uid: int, seconds: int, *, urgently: bool = Fa
 @contextmanager
 def give_as_stranger(receiver: int, enter: list[str], name: str, seconds: int) -> Iterator[None]:
     """As `give`, by an account of the host without rights, to an abstract socket. `enter` leads to its network."""
-    stranger = ["setpriv", "--reuid=12345", "--regid=12345", "--clear-groups", sys.executable, __file__]
+    stranger = ["env", "RUN_AS=12345", sys.executable, __file__]
     command = [*enter, *stranger, "give", f"{seconds} 0", name]
     with (
         _stopped(receiver) as go_on,
@@ -125,9 +125,7 @@ def _child(pid: int, uid: int, what: str, path: str) -> subprocess.Popen[bytes]:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            user=uid,
-            group=uid,
-            extra_groups=[],
+            env=os.environ | {"RUN_AS": str(uid)},
             cwd="/",
         )
     finally:
@@ -201,5 +199,9 @@ def _give(words: str) -> None:
 
 
 if __name__ == "__main__":
+    # After the imports: other users may have no access to the clone, as in /root.
+    os.setgroups([])
+    os.setgid(int(os.environ["RUN_AS"]))
+    os.setuid(int(os.environ["RUN_AS"]))
     commands = {"ask": _ask, "send": _send, "listen": _listen, "stream": _stream, "hold": _hold, "give": _give}
     commands[sys.argv[1]](sys.argv[2])
