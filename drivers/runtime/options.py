@@ -49,6 +49,8 @@ def options(action: str, subject: Subject, state: Path) -> list[str]:
     return [
         *(action, *_ALWAYS, *known, "-t", str(subject.init.pid), "-D", str(state), "-o", str(state / f"{action}.log")),
         *("--freeze-cgroup", str(freezer), "--cgroup-root", root),
+        # CRIU would also look for the container in v1 hierarchies that only other mount namespaces have mounted.
+        *(() if subject.groups.first_version else ("--cgroup-dump-controller", "")),
         *(word for name in sorted(set(_names(subject))) for word in ("--ext-mount-map", f"/{name}:{name}")),
         *_console(subject.init.pid, state),
     ]
