@@ -1,1 +1,1 @@
-"""api: speaks HTTP: it decodes requests, asks the node, and turns values and errors into answers."""
+"""The LXD REST API: decodes HTTP requests, calls the daemon's services, and renders results and errors."""

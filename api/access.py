@@ -1,9 +1,8 @@
-"""Who is let in: the trust decision of a request, whose request it is when a member passes it on, and how many are
-worked on at a time, so that a burst of some leaves room for everybody else.
+"""Authentication, authorization, cross-site checks and concurrency limits for API requests.
 
-Owns the order of checks in front of a handler (spec/security.md 3), the identity headers between members, and the
-slots; refuses to know certificates: `node.trust` judges them. A request has its slot while it works, and gives it
-back while it waits for its client: who sends slowly holds up nobody."""
+A request holds a concurrency slot while it is processed and releases it while waiting for its client, so that slow
+clients block nobody.
+"""
 
 import ipaddress
 from collections import Counter
@@ -19,28 +18,34 @@ from lxdnode.node.errors import Forbidden
 from lxdnode.node.members.callers import Caller, Peer
 
 AUTHOR = "x-lxd-node-author"
-"""Whose request a member passes on; believed from members only."""
+"""Header with the original requestor of a forwarded request. Accepted only from cluster members."""
 GUEST = "x-lxd-node-guest"
-"""Set when that client is not trusted."""
+"""Header that marks a forwarded request as coming from an untrusted client."""
 LOGIN = "x-lxd-node-login"
-"""Which secret signs that client's login."""
+"""Header with the revision of the key that signed the Candid login of a forwarded request's client."""
 PAGE = "x-lxd-node-page"
-"""The origin of the page of another site for which that client asks."""
+"""Header with the origin of a forwarded cross-site browser request."""
 OWN = frozenset({AUTHOR, GUEST, LOGIN, PAGE})
-_FOR_PAGES = "not authorized: a page needs a trusted certificate, and its origin in core.https_allowed_origin"
+_FOR_PAGES = (
+    "not authorized: a cross-site request needs a trusted certificate and an origin allowed by "
+    "core.https_allowed_origin"
+)
 
 
 class Judge(Protocol):
-    """What the node must offer: the trusted caller behind a connection, or None (spec/security.md 3, steps 1 to 6).
+    """Interface that authenticates a request, returning the trusted caller or None.
 
-    `headers` has lower-case names. It must be quick (each request asks) and needs no barrier (api/DESIGN.md,
-    "Reads")."""
+    `headers` has lowercase names. It is called for every request, so it must be fast and use no read barrier.
+    """
 
     def judge(self, peer: Peer, headers: Mapping[str, str]) -> Caller | None: ...
 
 
 def identify(trust: Judge, peer: Peer, headers: Mapping[str, str]) -> Caller:
-    """Who asks; untrusted when nobody vouches. A member's request may carry its client's identity."""
+    """Return the caller of a request, who may be untrusted.
+
+    For a request forwarded by a member, the original client's identity is taken from the headers.
+    """
     caller = trust.judge(peer, headers)
     if caller is None:
         return Caller(peer=peer)
@@ -51,7 +56,7 @@ def identify(trust: Judge, peer: Peer, headers: Mapping[str, str]) -> Caller:
 
 
 def identity_headers(caller: Caller) -> list[tuple[bytes, bytes]]:
-    """What tells another member whose request it gets."""
+    """Return the headers that carry a caller's identity when a request is forwarded to another member."""
     headers = [(AUTHOR.encode(), caller.author.encode()), (LOGIN.encode(), str(caller.login).encode())]
     if caller.origin is not None:
         headers.append((PAGE.encode(), caller.origin.encode("latin-1")))
@@ -59,8 +64,10 @@ def identity_headers(caller: Caller) -> list[tuple[bytes, bytes]]:
 
 
 def is_of_another_site(headers: Mapping[bytes, bytes]) -> bool:
-    """Whether a browser asks for a page that is not this server's, or of a proxy in front of it. Libraries for
-    websockets send an origin too: the server's own, or one with a scheme that no page has."""
+    """Return whether a request comes from a web page on an origin other than this server or its reverse proxy.
+
+    Websocket libraries also send an Origin header: either the server's own, or one with a ws:// or wss:// scheme.
+    """
     origin = headers.get(b"origin")
     if origin is None or origin.startswith((b"ws://", b"wss://")) or headers.get(b"sec-fetch-site") == b"same-origin":
         return False
@@ -68,32 +75,40 @@ def is_of_another_site(headers: Mapping[bytes, bytes]) -> bool:
 
 
 def is_embedded(headers: Mapping[bytes, bytes]) -> bool:
-    """Whether a page of another site wants the answer as a script, a style or a picture. No origin is named then."""
+    """Return whether another site is embedding the response as a script, style or image, which sends no Origin."""
     is_foreign = headers.get(b"sec-fetch-site") in (b"cross-site", b"same-site")
     return is_foreign and headers.get(b"sec-fetch-mode") == b"no-cors" and b"origin" not in headers
 
 
 def admit(caller: Caller, headers: Mapping[str, str], guest: bool) -> None:
-    """Forbidden unless the caller is trusted, or the route is open and the client does not think that it is trusted."""
+    """Check that a caller may use a route. `guest` means that the route is open to untrusted clients.
+
+    Raises:
+        Forbidden: The caller is untrusted, and either the route requires trust or the client claims to be
+            authenticated.
+    """
     if caller.trusted:
         return
     if not guest or headers.get("x-lxd-authenticated"):
         raise Forbidden(_FOR_PAGES) if "origin" in headers else Forbidden()
 
 
-# Slots.
+# Concurrency limits.
 
 _ORDINARY, _MEMBERS, _GUESTS, _GUESTS_OF_ONE_ADDRESS = 32, 64, 8, 2
-"""How many requests of each kind of client are in work at a time."""
+"""Maximum concurrent requests from trusted clients, members, all untrusted clients, and one untrusted address."""
 MOST_STRANGERS = 512
-"""Their connections at a time, those in their handshake included."""
+"""Maximum concurrent connections from untrusted clients, including those in the TLS handshake."""
 MOST_WAITING = 1024
-"""Connections whose handshake has not begun. The last of them waits about as long as a member does for another."""
+"""Maximum connections queued for a TLS handshake. The last one waits about as long as a member's connect timeout."""
 
 
 class Slots:
-    """All slots. Members have their own, so that two members full of forwarded requests cannot wait for each other.
-    Strangers have theirs, of which one address gets a few only."""
+    """Concurrency limits for API requests, with separate pools for trusted clients, members and untrusted clients.
+
+    The members' pool keeps two members that forward requests to each other from deadlocking. Untrusted clients are also
+    limited per address.
+    """
 
     def __init__(self) -> None:
         self._ordinary = trio.CapacityLimiter(_ORDINARY)
@@ -103,7 +118,7 @@ class Slots:
 
     @asynccontextmanager
     async def take(self, caller: Caller) -> AsyncIterator["Slot"]:
-        """A slot for a request of `caller`, for as long as the block runs."""
+        """Hold a concurrency slot for a request from `caller` for the duration of the block."""
         slot = Slot(self._limiters(caller))
         try:
             await slot.take()
@@ -122,14 +137,14 @@ class Slots:
 
 
 class Slot:
-    """The slot of one request."""
+    """The concurrency slot of one request."""
 
     def __init__(self, limiters: list[trio.CapacityLimiter]) -> None:
         self._limiters = limiters
         self._held: list[trio.CapacityLimiter] = []
 
     async def take(self) -> None:
-        """Waits for a free one; where there is one already no other task runs in between."""
+        """Acquire the concurrency slot, without yielding to other tasks if one is free."""
         for limiter in self._limiters:
             try:
                 limiter.acquire_on_behalf_of_nowait(self)
@@ -138,13 +153,13 @@ class Slot:
             self._held.append(limiter)
 
     def leave(self) -> None:
-        """Gives it back; nothing when it was given back before."""
+        """Release the concurrency slot. Does nothing if it is not held."""
         while self._held:
             self._held.pop().release_on_behalf_of(self)
 
     @asynccontextmanager
     async def left(self) -> AsyncIterator[None]:
-        """Somebody else may have it while the block runs."""
+        """Release the concurrency slot for the duration of the block, and reacquire it afterwards."""
         had = bool(self._held)
         self.leave()
         yield
@@ -153,22 +168,27 @@ class Slot:
 
 
 def neighbourhood(host: str) -> str:
-    """What one stranger has to choose from: an IPv4 address, or the 2^64 addresses of an IPv6 network."""
+    """Return the key by which a client is rate-limited: its IPv4 address, or its IPv6 /64 prefix."""
     address = ipaddress.IPv6Address(host) if ":" in host else None
     return host if address is None or address.ipv4_mapped else address.packed[:8].hex()
 
 
 class Strangers:
-    """The connections of clients that nobody trusts yet, the oldest first: they cost memory and descriptors."""
+    """Limits the number of connections from clients that are not yet trusted, to bound memory and descriptors."""
 
     def __init__(self, *, are_waiting: bool = False) -> None:
-        """`are_waiting`: for their handshake. Then the newest are in the way: a queue must keep its head."""
+        """Create the connection limiter.
+
+        Args:
+            are_waiting: The connections are queued for a handshake. Evict the newest instead of the oldest, so that the
+                queue makes progress.
+        """
         self._hosts: dict[trio.CancelScope, str] = {}
         self._are_waiting = are_waiting
 
     @contextmanager
     def hold(self, host: str) -> Iterator[trio.CancelScope]:
-        """Counts a connection from `host` while the block runs, which ends early when it is in the way."""
+        """Count a connection from `host` while the block runs. The block is cancelled if the connection is evicted."""
         with trio.CancelScope() as scope:
             self._hosts[scope] = neighbourhood(host)
             if len(self._hosts) > (MOST_WAITING if self._are_waiting else MOST_STRANGERS):
@@ -179,11 +199,11 @@ class Strangers:
                 self.let_go(scope)
 
     def let_go(self, scope: trio.CancelScope) -> None:
-        """Counts a connection no longer: it has ended, or its client is trusted."""
+        """Stop counting a connection, because it has closed or its client is now trusted."""
         self._hosts.pop(scope, None)
 
     def _end_one(self) -> None:
-        """Ends a connection of the neighbourhood that has the most: who is there once is not in the way."""
+        """Evict one connection from the address or prefix that has the most, sparing clients with few connections."""
         [(crowded, _count)] = Counter(self._hosts.values()).most_common(1)
         scopes = reversed(self._hosts) if self._are_waiting else iter(self._hosts)
         chosen = next(scope for scope in scopes if self._hosts[scope] == crowded)

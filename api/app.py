@@ -1,7 +1,4 @@
-"""The application: every route on one Quart app, and what happens to each request before and after its handler.
-
-Owns dispatch, CORS, the slots for requests in work, and JSON errors on every path (spec/rest.md 1.1); refuses to know
-connections (`api/protocol.py`)."""
+"""The Quart application: routing, authorization, concurrency limits, CORS and JSON error responses."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
@@ -35,7 +32,7 @@ METHODS = ("GET", "PUT", "POST", "DELETE", "PATCH")
 ANY = "ANY"
 _FORM = "application/x-www-form-urlencoded"
 _FORM_SIZES = range(1, 64 * 2**10)
-"""Larger ones are files: curl calls every body a form."""
+"""Body sizes that are parsed as a form. Larger ones are files: curl labels every body as a form."""
 _CORS = (
     ("Access-Control-Allow-Origin", "core.https_allowed_origin"),
     ("Access-Control-Allow-Methods", "core.https_allowed_methods"),
@@ -44,8 +41,10 @@ _CORS = (
 
 
 class HTTPRequest(TrioASGIHTTPConnection):
-    """One request, run in the task of its connection: its body is pulled by the handler, so there is no task that
-    feeds Quart's, and a client that sends faster than the handler reads is held back by TCP."""
+    """Handles one HTTP request in its connection's task.
+
+    The handler reads the body on demand, so no feeder task is needed and TCP applies backpressure to fast clients.
+    """
 
     async def __call__(self, receive: Any, send: Any) -> None:
         app = cast(App, self.app)
@@ -63,7 +62,7 @@ class HTTPRequest(TrioASGIHTTPConnection):
             await self._send_response(send, response)
 
     async def _send_response(self, send: Any, response: Any) -> None:
-        """A body that is in memory goes in one piece."""
+        """Send a response, using a single body message if the body is already in memory."""
         if isinstance(response.response, DataBody):
             headers = encode_headers(response.headers)
             await send({"type": "http.response.start", "status": response.status_code, "headers": headers})
@@ -72,18 +71,20 @@ class HTTPRequest(TrioASGIHTTPConnection):
             await super()._send_response(send, response)
 
     async def _dispatch(self, app: "App", scope: dict[str, Any], receive: Any, send: Any) -> Any:
-        """The response, or None when a member has answered the client through the tunnel. A member that is not the
-        owner refuses; after a barrier the handler looks once more (api/DESIGN.md, "Requests for other members")."""
+        """Handle a request locally or forward it. Return the response, or None if another member's was relayed.
+
+        If the target member replies that it does not own the object, the handler is run again after a read barrier.
+        """
         response = await app.answer(scope)
         for last in (False, True):
             if not isinstance(response, Forward):
                 return response
             relaying = partial(relay, app.links, response, scope, send, last)
             try:
-                # A client that only looks may go; what changes something is carried on without it.
+                # A GET is cancelled if its client disconnects. Other requests run to completion.
                 looking = scope["method"] == "GET"
                 if looking and not scope["lxdnode.body"].is_empty:
-                    # Ansible sends a body with each request. Only one task at a time can read the connection.
+                    # Ansible sends a body with every request, and only one task at a time can read the connection.
                     await response.call.body(response.call.limit)
                 if await (app.while_connected(relaying, receive) if looking else relaying()) is not False:
                     return None
@@ -95,7 +96,7 @@ class HTTPRequest(TrioASGIHTTPConnection):
 
 
 class App(QuartTrio):
-    """The API of one node. `hot` has the routes that the connection may answer without a task."""
+    """The REST API application of one member. `hot` holds the fast-path routes, which need no task of their own."""
 
     asgi_http_class = HTTPRequest
     asgi_websocket_class = WebsocketConnection
@@ -107,12 +108,14 @@ class App(QuartTrio):
         self._slots = Slots()
         self.links = Links(parts.node, self._slots)
         self.ending = trio.Event()
-        """Set when the daemon ends: who waits for something is sent home."""
+        """Set at daemon shutdown, to cancel long-running requests."""
         self.declarations = declarations
         self.hot = {one.path.encode(): one for one in declarations if one.hot}
         self.turn = trio.Lock()
-        """Strangers wait for it before each request. It is handed on once in each round of the loop, so that hundreds
-        who ask at the same moment are not all answered in one."""
+        """Lock that untrusted clients acquire before each request.
+
+        It changes hands once per event loop iteration, which spreads a burst of requests over many iterations.
+        """
         self.url_map.merge_slashes = False
         self.config.update(MAX_CONTENT_LENGTH=None, BODY_TIMEOUT=None, RESPONSE_TIMEOUT=None)
         for one in declarations:
@@ -133,7 +136,7 @@ class App(QuartTrio):
         )
 
     def call(self, scope: Mapping[str, Any], arguments: Mapping[str, str]) -> Call:
-        """The request of an ASGI scope as handlers see it, with its caller judged."""
+        """Authenticate the request in an ASGI scope, and return the request object for its handler."""
         headers: Mapping[str, str] = scope["lxdnode.headers"]
         caller = identify(self.node.trust, scope["state"]["peer"], headers)
         return Call(
@@ -148,7 +151,7 @@ class App(QuartTrio):
         )
 
     def answer_hot(self, route: Route, scope: dict[str, Any]) -> Response:
-        """The answer of a hot route, at once."""
+        """Handle a request for a fast-path route synchronously."""
         call = self.call(scope, {})
         try:
             admit(call.caller, call.headers, route.guest)
@@ -160,8 +163,7 @@ class App(QuartTrio):
         return response
 
     async def answer(self, scope: dict[str, Any]) -> Response:
-        """The answer to a request that is no websocket. Quart's request, contexts and signals are left out: no handler
-        uses them."""
+        """Route and handle a non-websocket request, bypassing Quart's request contexts and signals."""
         try:
             with ungrouped():
                 endpoint, arguments = self._paths.match(scope["path"], scope["method"])
@@ -173,7 +175,7 @@ class App(QuartTrio):
             return responses.failure(error, f"{scope['method']} {scope['path']}")
 
     async def _answer(self, route: Route, scope: dict[str, Any], arguments: Mapping[str, str]) -> Response:
-        """Runs a handler: trust first, then the method, then a slot, then the handler (spec/rest.md 1.1)."""
+        """Authorize a request, validate it, and run its handler, converting exceptions to error responses."""
         call, begun, why = self.call(scope, arguments), trio.current_time(), ""
         scope["lxdnode.body"].is_welcome = partial(self.node.trust.may_send, call.caller)
         try:
@@ -187,14 +189,19 @@ class App(QuartTrio):
             response = forward(call, elsewhere.member)
         except Exception as error:
             response, why = responses.failure(error, call.request), words_of(cause(error))
-        if not isinstance(response, Forward):  # Who answers it has the line.
+        if not isinstance(response, Forward):  # A forwarded request is logged by the member that handles it.
             _tell(call, scope["raw_path"].decode("ascii"), response, trio.current_time() - begun, why)
         if call.stale is None or (route.method != "GET" and response.status_code < 400):
-            return response  # what was read, or: the log has checked what the change was based on
+            return response  # The read was confirmed, or Raft validated the write's preconditions.
         return responses.mark_stale(response, call.stale)
 
     async def _refused(self, route: Route, call: Call) -> Response | None:
-        """The answer to who may not ask this, if it is no error; None for all others."""
+        """Check a request's authorization, method and headers. Return an early response, or None to proceed.
+
+        Raises:
+            Forbidden: The caller is not authorized.
+            Invalid: The request uses a header that is not allowed for this caller or route.
+        """
         is_known = call.caller.trusted or route.invited(call)
         try:
             admit(call.caller, call.headers, route.guest or is_known)
@@ -205,11 +212,12 @@ class App(QuartTrio):
         if call.method == "HEAD":
             return _unknown_method("HEAD")
         if not is_known and "transfer-encoding" in call.headers:
-            raise Invalid("A body in chunks is taken from trusted clients only: send its Content-Length")
+            raise Invalid("Chunked request bodies are accepted only from trusted clients: send a Content-Length header")
         if call.method != "GET" and not route.once and call.transaction:
             raise Invalid(
-                f"Nothing was changed now: {call.request} takes no X-LXD-Node-Transaction, and would be done again. "
-                "Look whether it was done before, and ask without the header if not"
+                f"Nothing was changed now: {call.request} does not support X-LXD-Node-Transaction and would "
+                "be executed again. Check whether it already took effect, and if not, retry without the "
+                "header"
             )
         return None
 
@@ -220,13 +228,13 @@ class App(QuartTrio):
             response = await self.while_connected(partial(route.handler, call), receive)
             return response or responses.error(503, "the daemon is shutting down")
         async with self._slots.take(call.caller) as slot:
-            if not self.node.trust.may_send(call.caller):  # It may have waited for long.
+            if not self.node.trust.may_send(call.caller):  # Trust may have been revoked while waiting.
                 raise Forbidden
             call.work_in(slot)
             return cast(Response, await route.handler(call))
 
     async def while_connected(self, function: Callable[[], Awaitable[T]], receive: Any) -> T | None:
-        """What `function` returns; None when its client has gone, or the daemon ends, before that."""
+        """Run `function` and return its result, or return None if the client disconnects or the daemon stops first."""
 
         async def gone() -> None:
             while (await receive())["type"] != "http.disconnect":
@@ -235,13 +243,13 @@ class App(QuartTrio):
         return await unless(function, gone, self.ending.wait)
 
     async def _socket(self, route: Route, **arguments: str) -> Response | None:
-        """Runs the handler of a websocket route; until it has accepted the socket it may still answer with an error."""
+        """Run a websocket route's handler. Errors become HTTP responses until the websocket has been accepted."""
         call = self.call(cast(dict[str, Any], websocket.scope), arguments)
         try:
             admit(call.caller, call.headers, route.guest)
             call.socket = Socket(websocket._get_current_object())  # type: ignore[attr-defined]
             if trusted := self.node.trust.judge(call.caller.peer, call.headers):
-                call.socket.need(trusted)  # It may have been a stranger a moment ago, when its connection looked.
+                call.socket.need(trusted)  # The client may have become trusted since its connection was checked.
             return cast(Response | None, await route.handler(call))
         except Exception as error:
             response = responses.failure(error, call.request)
@@ -254,7 +262,7 @@ class App(QuartTrio):
         return self._refuse(cast(dict[str, Any], websocket.scope), error)
 
     def _refuse(self, scope: dict[str, Any], error: HTTPException) -> Response:
-        """The answer where no handler was found: 404 on unknown paths, 501 for a method that a known path lacks."""
+        """Return the error for a request without a handler: 404 for an unknown path, 501 for an unsupported method."""
         method = scope.get("method", "GET")
         if not isinstance(error, MethodNotAllowed):
             if error.code == 404:
@@ -266,11 +274,11 @@ class App(QuartTrio):
         return responses.error(501, "not implemented") if method in METHODS else _unknown_method(method)
 
     async def handle_exception(self, error: Exception) -> Response:
-        """A fault outside of any handler."""
+        """Return an error response for an exception raised outside any handler."""
         return responses.failure(error, "request")
 
     def allow_origin(self, path: str, headers: Mapping[str, str], response: Any) -> None:
-        """Adds the CORS headers that the settings ask for, on every path but the members' own (spec/security.md 7)."""
+        """Add the configured CORS headers to a response, except on /internal paths."""
         if path.startswith("/internal"):
             return
         settings = self.node.settings
@@ -283,9 +291,11 @@ class App(QuartTrio):
 
 
 def _tell(call: Call, path: str, response: Response, seconds: float, why: str) -> None:
-    """A line of the daemon's log: for each change and each refusal of one with `--verbose`, all else with `--debug`.
-    What an operation does is told at its end. `path` is as it was sent, without characters that a terminal would
-    obey."""
+    """Log a finished request: changes at info level, status 500 as a warning, and everything else at debug level.
+
+    Requests that start an operation are logged when the operation ends. `path` must still be percent-encoded, so that
+    it has no control characters.
+    """
     summary = {"author": call.caller.author, "request": f"{call.method} {path}", "seconds": round(seconds, 3)}
     status = response.status_code
     if call.method in ("GET", "HEAD") or status == 202 or path.startswith("/internal/"):
@@ -298,7 +308,7 @@ def _tell(call: Call, path: str, response: Response, seconds: float, why: str) -
 
 
 def create_app(parts: Parts) -> App:
-    """The app with all routes of `api/routes`. `parts` is what `node/daemon.py` builds."""
+    """Create the API application with all routes, backed by the daemon's services."""
     return App(parts, routes.declarations())
 
 
@@ -307,5 +317,5 @@ def _unknown_method(method: str) -> Response:
 
 
 def _length(headers: Mapping[str, str]) -> int | None:
-    """The length of the body; 0 when there is none, None when it comes in chunks. h11 has checked the numbers."""
+    """Return a request's body length: 0 if there is no body, or None if it is chunked. h11 has validated it."""
     return None if "transfer-encoding" in headers else int(headers.get("content-length", 0))

@@ -1,7 +1,8 @@
-"""What a container can ask about itself: HTTP on /dev/lxd/sock (spec/containers.md 13).
+"""The /dev/lxd/sock API, through which a container queries its own configuration (LXD's dev-lxd document).
 
-Owns that protocol and who may ask: the container is known by its own socket, its root by the kernel's word on the
-caller. Refuses Quart and the main API's connections: nothing that a container sends reaches their code."""
+The container is identified by its socket, and its root user by SO_PEERCRED. For isolation, requests never reach Quart
+or the main API's connection code.
+"""
 
 from collections.abc import Mapping
 from contextlib import closing
@@ -39,10 +40,12 @@ from lxdnode.node.wire.waiting import ungrouped
 
 logger = structlog.get_logger(__name__)
 MOST_CONNECTIONS = 32
-"""Of the root of one container at a time; further ones wait. Of all others together, who get nothing but a refusal:
-further ones are closed."""
+"""Maximum concurrent connections per container, counted separately for root and for all other users.
+
+Beyond the limit, root's connections wait and other users' connections are closed.
+"""
 _CHUNK = 4096
-"""What is read at once: all that it brings may be handled in one step of the loop, and containers are not trusted."""
+"""Bytes per read. Small, because one read may be processed without yielding and containers are untrusted."""
 _HEAD_LIMIT = 16 * 2**10
 _GONE = (trio.BrokenResourceError, trio.ClosedResourceError, h11.ProtocolError, wsproto.utilities.ProtocolError)
 _JSON, _RAW, _TEXT = "application/json", "application/octet-stream", "text/plain; charset=utf-8"
@@ -52,7 +55,7 @@ _READABLE = ("user.", "cloud-init.")
 
 
 class _Refused(Exception):
-    """An answer other than 200: its status, and its words as text."""
+    """Error response to a devlxd request, with an HTTP status and a plain-text message."""
 
     def __init__(self, status: int, words: str) -> None:
         super().__init__(words)
@@ -60,7 +63,7 @@ class _Refused(Exception):
 
 
 async def serve(node: Node, images: Images, id: str, live: Live) -> None:
-    """Answers what the container `id` asks, until cancelled."""
+    """Serve the devlxd socket of the container `id` until cancelled."""
     assert live.listening is not None
     listening = trio.socket.from_stdlib_socket(live.listening)
     for_root, for_others = trio.CapacityLimiter(MOST_CONNECTIONS), trio.CapacityLimiter(MOST_CONNECTIONS)
@@ -79,7 +82,7 @@ async def serve(node: Node, images: Images, id: str, live: Live) -> None:
 
 
 async def _root_of(id: str, live: Live) -> int | None:
-    """The host's id of a container's root; None when its init does not tell, as one that has just ended."""
+    """Return the host UID of a container's root user, or None if init's ID map is unreadable (e.g. after exit)."""
     try:
         return to_host(await reach(id, idmap_of, live.running.init), 0, 0)[0]
     except (OSError, DriverError):
@@ -87,7 +90,7 @@ async def _root_of(id: str, live: Live) -> int | None:
 
 
 class _Connection:
-    """One connection from inside a container."""
+    """One devlxd connection from inside a container."""
 
     def __init__(self, node: Node, images: Images, id: str, live: Live, stream: Stream, is_root: bool) -> None:
         self._node = node
@@ -102,8 +105,10 @@ class _Connection:
     async def run(
         self, slots: trio.CapacityLimiter, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Has started once there is a slot, and answers requests until the caller is done; what goes wrong is no affair
-        of the daemon's."""
+        """Wait for a connection slot, report started, and serve requests until the client disconnects.
+
+        Errors are logged and never propagate to the daemon.
+        """
         with closing(self._stream):
             async with slots:
                 task_status.started()
@@ -112,7 +117,7 @@ class _Connection:
                 except _GONE:
                     return
                 except Exception as error:
-                    logger.error("request of a container failed", container=self._live.running.name, exc_info=error)
+                    logger.error("devlxd request failed", container=self._live.running.name, exc_info=error)
 
     async def _answer_all(self) -> None:
         try:
@@ -123,7 +128,7 @@ class _Connection:
                 await self._send(_text(400, "malformed HTTP request"))
 
     async def _answer(self) -> bool:
-        """Answers one request; whether another one may follow."""
+        """Handle one devlxd request, and return whether the connection can be reused."""
         request = await self._next()
         if not isinstance(request, h11.Request):
             return False
@@ -133,7 +138,7 @@ class _Connection:
         try:
             self._check()
             if has_body:
-                raise _Refused(400, "requests have no body here")
+                raise _Refused(400, "requests must not have a body")
             if path == "/1.0/events":
                 await self._tell_events(request, headers, query)
                 return False
@@ -156,7 +161,7 @@ class _Connection:
             raise _Refused(404, "not found") from None
 
     async def _find(self, path: str) -> Response:
-        """The answer to a path; every method is a look."""
+        """Return the response for a devlxd path. Every HTTP method is treated as GET."""
         container = self._container()
         config = container.config
         if path == "/":
@@ -182,7 +187,7 @@ class _Connection:
         raise _Refused(404, "not found")
 
     async def _export(self, config: Mapping[str, str], fingerprint: str) -> Response:
-        """An image that is public or cached, by its whole fingerprint."""
+        """Export a public or cached image, identified by its full fingerprint (API extension `devlxd_images`)."""
         if not is_true(config.get("security.devlxd.images")):
             raise _Refused(403, "not authorized")
         image = self._node.store.view().get(IMAGES, fingerprint)
@@ -203,7 +208,7 @@ class _Connection:
         await self._stream.send_all(self._http.send(h11.EndOfMessage()) or b"")
 
     async def _tell_events(self, request: h11.Request, headers: Mapping[str, str], query: str) -> None:
-        """Changes of `user.*` keys and of devices, until the caller goes or the container ends."""
+        """Stream events for changed `user.*` keys and devices until the client disconnects or the container stops."""
         try:
             types = frozenset((fields(query).get("type") or ",".join(TYPES)).split(","))
         except Invalid as error:
@@ -231,14 +236,14 @@ class _Connection:
     async def _events_over_websocket(self, request: h11.Request, types: frozenset[str]) -> None:
         try:
             socket = wsproto.WSConnection(wsproto.ConnectionType.SERVER)
-            # wsproto would decode the name of the host, which can be made to take long. Nobody asks for it.
+            # Replace the unused Host header: wsproto would decode it, which a crafted value makes slow.
             plain = [(b"host", b"lxd"), *(header for header in request.headers if header[0] != b"host")]
             socket.initiate_upgrade_connection(plain, request.target)
         except (wsproto.utilities.RemoteProtocolError, UnicodeError) as error:
             raise _Refused(400, str(error)) from None
         with self._live.guest.listen(types) as events:
             await self._tell(socket, AcceptConnection())
-            with ungrouped():  # Who has gone is no fault of ours, which would be logged.
+            with ungrouped():  # Unwrap, so that a disconnect is not logged as an error.
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._read_until_closed, socket, nursery.cancel_scope)
                     async for event in events:
@@ -251,7 +256,7 @@ class _Connection:
         while True:
             socket.receive_data(data)
             for event in socket.events():
-                await trio.lowlevel.checkpoint()  # The smallest has six bytes.
+                await trio.lowlevel.checkpoint()  # A frame can be as small as six bytes.
                 if isinstance(event, Ping | CloseConnection):
                     await self._tell(socket, event.response())
                 if isinstance(event, CloseConnection):
@@ -262,7 +267,7 @@ class _Connection:
                 return
 
     async def _tell(self, socket: wsproto.WSConnection, event: wsproto.events.Event) -> None:
-        """Sends one message of a websocket: pongs come from another task than changes."""
+        """Send one websocket message under a lock, because pongs and events come from different tasks."""
         async with self._sending:
             await self._stream.send_all(socket.send(event))
 

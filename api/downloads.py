@@ -1,6 +1,4 @@
-"""The files of images as clients get them: one raw file, of which a part may be asked, or two as multipart.
-
-Owns heads and ranges (spec/images.md 6); refuses to decide who may have them."""
+"""HTTP responses for image exports: a single file with Range support, or a split image as multipart."""
 
 import re
 from collections.abc import AsyncIterator
@@ -19,7 +17,7 @@ _RANGE = re.compile(r"bytes=(\d{0,30})-(\d{0,30})")
 
 
 async def send(fingerprint: str, files: Files, wanted_range: str) -> Response:
-    """The answer to an export. `wanted_range` is the Range header, "" for all of it."""
+    """Return the response for an image export. `wanted_range` is the Range header, or "" for the whole image."""
     if files.rootfs is not None:
         body = await bodies.of_image(fingerprint, files)
         return raw(body.chunks, {}, body.length, body.kind)
@@ -28,7 +26,7 @@ async def send(fingerprint: str, files: Files, wanted_range: str) -> Response:
 
 
 async def send_file(path: Path, headers: dict[str, str], wanted_range: str = "") -> Response:
-    """A file, or with a Range of one part that part."""
+    """Return a response with a file, or with the single byte range requested by `wanted_range`."""
     file, size = await bodies.opened(path)
     found = part(wanted_range, size)
     return found.answer(bodies.blocks(file, found.first, found.length), headers)
@@ -36,8 +34,10 @@ async def send_file(path: Path, headers: dict[str, str], wanted_range: str = "")
 
 @dataclass(frozen=True)
 class Part:
-    """What is sent of a file of `size` bytes: `length` of them from `first` on, with the status 200 (all of it), 206,
-    or 416 for a part that the file has not."""
+    """The byte range to send from a file of `size` bytes.
+
+    `status` is 200 for the whole file, 206 for a part, or 416 for an unsatisfiable range.
+    """
 
     first: int
     length: int
@@ -45,7 +45,7 @@ class Part:
     size: int
 
     def answer(self, body: bytes | AsyncIterator[bytes], headers: dict[str, Any]) -> Response:
-        """The answer with these bytes."""
+        """Build the HTTP response for this byte range, with the given body."""
         ranges = {206: f"bytes {self.first}-{self.first + self.length - 1}/{self.size}", 416: f"bytes */{self.size}"}
         named = {"Content-Range": ranges[self.status]} if self.status in ranges else {}
         response = raw(body, {"Accept-Ranges": "bytes", **headers, **named}, self.length)
@@ -54,7 +54,7 @@ class Part:
 
 
 def part(wanted: str, size: int) -> Part:
-    """What a Range header ("" for none) asks of a file; several ranges, and what is none, ask for all of it."""
+    """Parse a Range header for a file of `size` bytes. A missing, invalid or multi-range header selects it all."""
     match = _RANGE.fullmatch(wanted.strip())
     if match is None or match.groups() == ("", ""):
         return Part(0, size, 200, size)
@@ -63,7 +63,7 @@ def part(wanted: str, size: int) -> Part:
 
 
 def _bounds(first: str, last: str, size: int) -> tuple[int, int]:
-    """The first and last byte of a range; `-N` is the last N bytes."""
+    """Return the first and last byte offsets of a range. `-N` means the last N bytes."""
     if not first:
         return max(size - int(last), 0), size - 1
     return int(first), min(int(last), size - 1) if last else size - 1

@@ -1,7 +1,7 @@
-"""The API extensions: which this server advertises, in LXD's order, and what is missing of those served in part.
+"""The LXD API extensions that this server advertises, in LXD's order.
 
-Owns the honest list: `scripts/check` compares it with the tests that prove an extension (`pytest.mark.extension`);
-refuses claims without a test."""
+`scripts/check` verifies that each is covered by a test marked with `pytest.mark.extension`.
+"""
 
 from typing import Literal
 
@@ -11,8 +11,11 @@ State = Literal["proven", "part", "absent"]
 
 
 class Extension(msgspec.Struct, frozen=True):
-    """One name of `api_extensions`. proven: a marked test shows it end to end on real parts. part: served because
-    `lxc` refuses a whole subcommand without it, with `gaps` saying what is missing. absent: not advertised."""
+    """An LXD API extension and its implementation state.
+
+    `proven` means covered by a marked end-to-end test. `part` means incomplete, as described in `gaps`, but advertised
+    because `lxc` would otherwise disable a whole subcommand. `absent` means not advertised.
+    """
 
     name: str
     state: State = "absent"
@@ -114,28 +117,28 @@ LEVEL = (
     Extension("unix_priv_drop", "proven"),
     Extension("pprof_http", "proven"),
 )
-"""The 93 names of the level (spec/extensions.md part 1), in the order in which LXD shows them."""
+"""The baseline of 93 API extensions, in the order in which LXD lists them."""
 BEYOND = (
-    # Every form of `lxc list` of today's client asks for it (spec/client.md).
+    # Current clients require it for every form of `lxc list`.
     Extension("api_filtering", "proven"),
-    # One request instead of three for each container: `lxc list` of a hundred.
+    # Lets `lxc list` make one request instead of three per container.
     Extension("container_full", "proven"),
     # `lxc export --compression`: zstd takes a fraction of xz's time.
     Extension("backup_compression", "proven"),
     Extension("backup_compression_algorithm", "proven"),
-    # `lxc import FILE NAME --storage POOL`: a backup is looked into beside the container that it is of.
+    # `lxc import FILE NAME --storage POOL`: inspect a backup next to its original container.
     Extension("container_backup_override_pool", "proven"),
     Extension("backup_override_name", "proven"),
-    # `lxc cluster update-certificate` refuses to work without it.
+    # Required by `lxc cluster update-certificate`.
     Extension("clustering_update_cert", "proven"),
-    # The names by which today's LXD has the settings of `macaroon_authentication`, and more of them.
+    # Current LXD's names for the `macaroon_authentication` settings, plus further settings.
     Extension("candid_authentication", "proven"),
     Extension("candid_config", "proven"),
     Extension("candid_config_key", "proven"),
-    # pylxd, lxc and Terraform of 2026 know this path alone.
+    # Current pylxd, lxc and Terraform use only /1.0/instances.
     Extension("instances", "proven"),
     Extension("container_exec_user_group_cwd", "proven"),
-    # Without it `lxc copy` of a running container in a cluster asks for its processes, or for --stateless.
+    # Without it, `lxc copy` of a running container in a cluster needs a live migration or --stateless.
     Extension("cluster_internal_copy", "proven"),
     # Without it `lxc move NAME --storage POOL` tries to copy a container to its own name.
     Extension("instance_pool_move", "proven"),
@@ -162,4 +165,4 @@ BEYOND = (
 )
 EXTENSIONS = (*LEVEL, *BEYOND)
 ADVERTISED = [one.name for one in EXTENSIONS if one.state != "absent"]
-"""What GET /1.0 shows as `api_extensions`."""
+"""The value of `api_extensions` in GET /1.0."""

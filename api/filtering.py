@@ -1,7 +1,8 @@
-"""`?filter=` of lists (api_filtering): `FIELD eq VALUE and not FIELD ne "VALUE" or ...`.
+"""The `?filter=` parameter of list endpoints (API extension `api_filtering`).
 
-Owns the little language, read from left to right without precedence as LXD does; refuses to know the objects: a field
-is a path of names into what the list would show."""
+The syntax is `FIELD eq VALUE and not FIELD ne "VALUE" or ...`, evaluated left to right without precedence, as in LXD. A
+field is a dotted path into the rendered object.
+"""
 
 import shlex
 from collections.abc import Callable, Iterable, Mapping
@@ -14,9 +15,9 @@ import trio
 from lxdnode.node.errors import Invalid
 
 MOST_CHARACTERS, MOST_CLAUSES = 4096, 32
-"""Of one filter. Strangers may filter public images, so that each costs next to nothing."""
+"""Limits on the size of a filter. They keep filters cheap, since untrusted clients can filter public images."""
 _SLICE = 8
-"""Objects that are looked at in one step of the loop: each may take a third of a millisecond."""
+"""Objects to filter per event loop step. Each can take a third of a millisecond."""
 T = TypeVar("T")
 
 
@@ -32,7 +33,11 @@ class _Clause:
 
 
 async def chosen(text: str, objects: Iterable[tuple[T, Any]]) -> list[T]:
-    """Those that a filter lets pass, of pairs of one and what the list would show of it. Invalid as `parse`."""
+    """Return the items that match a filter expression, given (item, rendered object) pairs.
+
+    Raises:
+        Invalid: The filter is malformed.
+    """
     matches, found = parse(text), []
     for number, (one, shown) in enumerate(objects, 1):
         if matches(shown):
@@ -43,9 +48,11 @@ async def chosen(text: str, objects: Iterable[tuple[T, Any]]) -> list[T]:
 
 
 def parse(text: str) -> Callable[[Any], bool]:
-    """A predicate over rendered objects (structs or maps); an empty filter lets everything pass.
+    """Compile a filter expression into a predicate on rendered objects. An empty filter matches everything.
 
-    Invalid when the text is no filter."""
+    Raises:
+        Invalid: The filter is malformed.
+    """
     clauses = _clauses(_words(text))
 
     def matches(rendered: Any) -> bool:
@@ -61,7 +68,7 @@ def parse(text: str) -> Callable[[Any], bool]:
 
 def _words(text: str) -> list[str]:
     if len(text) > MOST_CHARACTERS:
-        raise Invalid(f"Invalid filter: it has {len(text)} characters, at most {MOST_CHARACTERS} are taken")
+        raise Invalid(f"Invalid filter: it has {len(text)} characters, but at most {MOST_CHARACTERS} are allowed")
     try:
         return shlex.split(text)
     except ValueError as error:
@@ -87,7 +94,7 @@ def _clauses(words: list[str]) -> list[_Clause]:
 
 
 def _take(rest: list[str], *allowed: str) -> str:
-    """The next word, which must be one of `allowed` if there are any."""
+    """Pop the next filter token, which must be one of `allowed` if any are given."""
     word = rest.pop(0) if rest else ""
     if not word or (allowed and word not in allowed):
         wanted = " or ".join(allowed) or "a field or a value"
@@ -96,7 +103,7 @@ def _take(rest: list[str], *allowed: str) -> str:
 
 
 def _find(shown: Any, path: str) -> Any:
-    """The value under a path of names. The names of keys hold dots themselves: the longest one that exists counts."""
+    """Return the value at a dotted path, or None. Keys may contain dots, so the longest matching key is used."""
     while path:
         names = shown if isinstance(shown, Mapping) else ()
         name = max((one for one in names if f"{path}.".startswith(f"{one}.")), key=len, default=None)
@@ -107,7 +114,7 @@ def _find(shown: Any, path: str) -> Any:
 
 
 def _equals(found: Any, value: str) -> bool:
-    """Texts are compared without case; of a list any item will do."""
+    """Compare a field with a filter value, ignoring case. A list matches if any of its items does."""
     if isinstance(found, list):
         return any(_equals(item, value) for item in found)
     if isinstance(found, bool):

@@ -1,7 +1,4 @@
-"""The only place where a request changes member: a tunnel between the client's connection and one to the member.
-
-Owns the rewritten head and what may be tried again (api/DESIGN.md, "Requests for other members"); refuses to look into
-bodies, and to decide which member it is: handlers do, and the id of an operation."""
+"""Forward API requests and websockets to the cluster member that owns the object (see api/DESIGN.md)."""
 
 from collections.abc import Mapping
 from functools import partial
@@ -28,7 +25,7 @@ _FRAMING = frozenset({"content-length", "transfer-encoding"})
 
 
 class Forward(TrioResponse):
-    """What a handler returns for a request that another member must answer: the connection then opens the tunnel."""
+    """Placeholder response that tells the dispatcher to forward the request to another member."""
 
     def __init__(self, call: Call, member: int) -> None:
         super().__init__(b"", _MISDIRECTED)
@@ -37,24 +34,26 @@ class Forward(TrioResponse):
 
 
 def forward(call: Call, member: int) -> Response:
-    """What a handler returns to have `member` (its number) answer the client: `relay` sends the request there. Nothing
-    may be done before, but the body may be read. A request that was forwarded already is refused with 421, and its
-    sender looks once more after a barrier."""
+    """Return the response with which a handler forwards its request to the member with ID `member`.
+
+    The handler may have read the body but must not have changed anything. A request that was already forwarded gets
+    status 421 instead, and its sender retries after a read barrier.
+    """
     if call.caller.member is not None:
         return responses.error(_MISDIRECTED, f"{call.path} is not on this member")
     return Forward(call, member)
 
 
 class Elsewhere(Exception):
-    """Raised by who looks for what a request is about, when another member (its number) has it: as `forward` then."""
+    """Raised during a lookup to forward the request to the member that owns the object, like `forward`."""
 
     def __init__(self, member: int) -> None:
-        super().__init__(f"member {member} has it")
+        super().__init__(f"the object is on member {member}")
         self.member = member
 
 
 class Client(Protocol):
-    """The client's side of a websocket's tunnel (`api/protocol.py`)."""
+    """Interface of the client's connection in a forwarded websocket."""
 
     async def read(self) -> bytes: ...
     async def write(self, data: bytes) -> None: ...
@@ -62,10 +61,16 @@ class Client(Protocol):
 
 
 async def relay(links: Links, forwarded: Forward, scope: Mapping[str, Any], send: Any, last: bool) -> bool:
-    """Has the member answer the client. False when it is not the owner (and not `last`): nothing was done then.
+    """Send a request to the owning member and relay its response to the client.
 
-    A request is sent a second time only over a kept connection that ended without an answer, and only a GET: a
-    change may have been made (Unavailable says so)."""
+    Only a GET is resent, and only if a reused connection closed without a response.
+
+    Returns:
+        False if the member does not own the object and `last` is not set. Nothing was changed in that case.
+
+    Raises:
+        Unavailable: The member did not respond. A change may still have been made.
+    """
     call, body = forwarded.call, scope["lxdnode.body"]
     for fresh in (False, True):
         async with links.open(forwarded.member, call.caller, fresh) as link:
@@ -75,11 +80,12 @@ async def relay(links: Links, forwarded: Forward, scope: Mapping[str, Any], send
             except Broken as broken:
                 if link.reused and call.method == "GET":
                     continue
-                words = f"The connection to member {link.name} broke before it answered {call.request}"
+                words = f"The connection to member {link.name} broke before it responded to {call.request}"
                 raise Unavailable(words + _advice(call)) from broken
             if head is None:
                 words = (
-                    f"Member {link.name} is not heard and did not answer {call.request}: start it, or mend its network"
+                    f"Member {link.name} is offline and did not respond to {call.request}: start it, or check "
+                    "its network"
                 )
                 raise Unavailable(words + _advice(call))
             if head.status_code == _MISDIRECTED and not body.started and not last:
@@ -92,8 +98,10 @@ async def relay(links: Links, forwarded: Forward, scope: Mapping[str, Any], send
 
 
 async def _ask(link: Link, head: h11.Request, body: Body) -> h11.Response:
-    """Sends the request and returns the head of the answer. A body that is still to be read leaves only when the
-    member asks for it, so that a refusal costs nothing and can be followed by another try."""
+    """Send a forwarded request, and return the response's status and headers.
+
+    An unread body is sent only after 100 Continue, so that a rejected request can be retried.
+    """
     if body.kept is not None or body.is_empty:
         kept = [h11.Data(data=body.kept)] if body.kept else []
         await link.send(head, *kept, h11.EndOfMessage())
@@ -111,7 +119,7 @@ async def _ask(link: Link, head: h11.Request, body: Body) -> h11.Response:
             await link.send(h11.Data(data=chunk))
         await link.send(h11.EndOfMessage())
 
-    # An owner may answer before it has read all, and read no more.
+    # The member may respond early and stop reading the body.
     await unless(pass_on, listen)
     return answered[0] if answered else await _response(link)
 
@@ -123,7 +131,7 @@ async def _response(link: Link) -> h11.Response:
 
 
 async def _answer(link: Link, head: h11.Response, send: Any) -> None:
-    """Passes the answer on to the client."""
+    """Relay a member's response to the client."""
     headers = [(name, value) for name, value in head.headers if name.decode() not in _NOT_BACK]
     await send({"type": "http.response.start", "status": head.status_code, "headers": headers})
     while not isinstance(event := await link.next(), h11.EndOfMessage):
@@ -133,7 +141,7 @@ async def _answer(link: Link, head: h11.Response, send: Any) -> None:
 
 
 def _head(call: Call, scope: Mapping[str, Any], body: Body) -> h11.Request:
-    """The request's head as the member gets it: whose it is, framed for a body that is at hand or to be asked for."""
+    """Build the request line and headers of a forwarded request, with the caller's identity and body framing."""
     headers = _headers(call.caller, scope["headers"])
     if body.kept is not None:
         headers = [(name, value) for name, value in headers if name.decode() not in _FRAMING]
@@ -154,16 +162,18 @@ def _target(scope: Mapping[str, Any]) -> bytes:
 
 
 def _advice(call: Call) -> str:
-    return "" if call.method == "GET" else ". Look whether it was done before you repeat it"
+    return "" if call.method == "GET" else ". Check whether the request took effect before repeating it"
 
 
 async def tunnel(
     links: Links, member: int, caller: Caller, scope: Mapping[str, Any], client: Client, http: h11.Connection
 ) -> None:
-    """Connects a client's websocket request with `member`, bytes both ways, until either side ends. `http` is the
-    client's connection as h11 knows it, after the request's head."""
+    """Tunnel a client's websocket to `member`, copying bytes both ways until either side closes.
+
+    `http` is the h11 state of the client's connection, after the request headers were read.
+    """
     async with links.open(member, caller, fresh=True) as link:
-        link.is_last = True  # Also after a refusal, which any stranger can get.
+        link.is_last = True  # Never reuse it, even after a rejection, which any untrusted client can cause.
         headers = [*_headers(caller, scope["headers"]), (b"connection", b"Upgrade")]
         await link.send(h11.Request(method="GET", target=_target(scope), headers=headers), h11.EndOfMessage())
         head = await link.next()
@@ -178,12 +188,12 @@ async def tunnel(
 
 
 async def _reject(link: Link, head: h11.Response, client: Client, http: h11.Connection) -> None:
-    """Passes on that the member did not accept the websocket."""
+    """Relay a member's rejection of a websocket upgrade to the client."""
     data = bytearray()
     while not isinstance(event := await link.next(), h11.EndOfMessage):
         data += event.data
         if len(data) > WINDOW:
-            raise Broken(f"it answers with more than {WINDOW} bytes")
+            raise Broken(f"the response is larger than {WINDOW} bytes")
     headers = [(b"content-type", b"application/json"), (b"content-length", str(len(data)).encode())]
     answer = h11.Response(status_code=head.status_code, headers=headers)
     parts = (answer, h11.Data(data=bytes(data)), h11.EndOfMessage())
@@ -208,7 +218,7 @@ async def _pump_back(client: Client, link: Link, scope: trio.CancelScope) -> Non
 
 
 def websocket_owner(node: Node, scope: Mapping[str, Any]) -> tuple[int, Caller] | None:
-    """(member, caller) of a websocket request that another member must answer: only operations have such."""
+    """Return (member ID, caller) if a websocket request is for another member's operation, otherwise None."""
     headers: Mapping[str, str] = scope["lxdnode.headers"]
     path: str = scope["path"]
     prefix, suffix = "/1.0/operations/", "/websocket"

@@ -1,7 +1,4 @@
-"""Connections to other members, kept from one forwarded request to the next.
-
-Owns which kept connection may still be used, and HTTP/1.1 as a client over it; refuses to know requests and answers
-(`api/forward.py`)."""
+"""Pool of HTTP/1.1 connections to other members, reused for forwarded requests."""
 
 import os
 import socket
@@ -20,18 +17,18 @@ from lxdnode.node.node import Node
 from lxdnode.node.wire import heads
 
 WINDOW = 256 * 2**10
-"""Bytes that one direction holds between the client's connection and the member's."""
+"""Maximum bytes buffered in each direction between the client's connection and the member's."""
 _KEPT, _KEPT_FOR = 8, 60.0
 _Key = tuple[int, str, str, str]
-"""Whose connections: number, address and key of the member, and the own key that it was shown."""
+"""Pool key: the member's ID, address and key fingerprint, and this member's own key fingerprint."""
 
 
 class Broken(Exception):
-    """The connection to the member ended before its answer was complete."""
+    """The connection to a member was lost before its response was complete."""
 
 
 class Link:
-    """One exchange over a connection to a member. `reused`: the member may have closed it just now."""
+    """One HTTP request to a member. If `reused` is set, the member may have just closed the connection."""
 
     def __init__(self, stream: trio.abc.Stream, name: str, reused: bool) -> None:
         self.stream = stream
@@ -39,10 +36,14 @@ class Link:
         self.reused = reused
         self.connection = heads.Connection(h11.CLIENT)
         self.is_last = False
-        """Whether the member hangs up after this exchange, and does not say so."""
+        """Whether the member will close the connection after this request without announcing it."""
 
     async def send(self, *events: Any) -> None:
-        """Sends parts of the request. Broken when the member has closed."""
+        """Send h11 request events to the member.
+
+        Raises:
+            Broken: The connection is closed.
+        """
         data = b"".join(self.connection.send(event) or b"" for event in events)
         try:
             if data:
@@ -51,7 +52,11 @@ class Link:
             raise Broken(str(error)) from error
 
     async def next(self) -> Any:
-        """The next part of the answer. Broken when there is none."""
+        """Return the next h11 event of the member's response.
+
+        Raises:
+            Broken: The connection closed, or the response is malformed.
+        """
         try:
             while (event := self.connection.next_event()) is h11.NEED_DATA:
                 self.connection.receive_data(bytes(await self.stream.receive_some(WINDOW)))
@@ -63,12 +68,12 @@ class Link:
 
     @property
     def is_done(self) -> bool:
-        """Whether both sides said all, so that the connection can serve another request."""
+        """Whether the request and response are both complete, so that the connection can be reused."""
         return self.connection.our_state is h11.DONE and self.connection.their_state is h11.DONE
 
 
 class Links:
-    """The connections of this member to others."""
+    """Pool of idle HTTP connections to the other cluster members."""
 
     def __init__(self, node: Node, slots: Slots) -> None:
         self._node = node
@@ -78,8 +83,14 @@ class Links:
 
     @asynccontextmanager
     async def open(self, number: int, caller: Caller, fresh: bool = False) -> AsyncIterator[Link]:
-        """A connection to a member for one exchange on behalf of `caller`, kept afterwards if that ended cleanly.
-        Unavailable when the member cannot be reached or is none."""
+        """Yield a connection to a member for one request by `caller`, and return it to the pool if it ends cleanly.
+
+        Args:
+            fresh: Open a new connection instead of reusing one.
+
+        Raises:
+            Unavailable: The member is unreachable or not in the cluster.
+        """
         found = find_member(self._node.store.view(), number)
         if found is None or found.phase == "removed":
             raise Unavailable(f"member {number} is not in the cluster")
@@ -96,20 +107,20 @@ class Links:
                 await trio.aclose_forcefully(link.stream)
 
     async def _dial(self, number: int, caller: Caller) -> trio.abc.Stream:
-        """For a stranger in a slot: hundreds of handshakes at once would keep the member from answering others."""
+        """Connect to a member. Untrusted callers need a concurrency slot, so their handshakes cannot overload it."""
         if caller.trusted:
             return await self._node.peers.connect(number)
         async with self._slots.take(caller):
             return await self._node.peers.connect(number)
 
     def close(self) -> None:
-        """Closes what is kept; nothing is kept any more."""
+        """Close all pooled connections and stop pooling new ones."""
         self._closed = True
         for key in list(self._kept):
             self._forget(key)
 
     def _take(self, key: _Key) -> trio.abc.Stream | None:
-        """The connection that was used last, if the member has not closed it since."""
+        """Take the most recently used pooled connection that is still open, or return None."""
         kept = self._kept.get(key, [])
         while kept:
             since, stream = kept.pop()
@@ -119,7 +130,7 @@ class Links:
         return None
 
     def _keep(self, key: _Key, stream: trio.abc.Stream) -> None:
-        # A member that moved or has another key is not the one that its old connections lead to.
+        # Drop connections made before the member's address or a key changed.
         for other in [other for other in self._kept if other[0] == key[0] and other != key]:
             self._forget(other)
         kept = self._kept.setdefault(key, [])
@@ -133,7 +144,7 @@ class Links:
 
 
 def _socket(stream: Any) -> trio.socket.SocketType:
-    """The socket at the bottom of a stream."""
+    """Return the socket underneath a stack of stream wrappers."""
     while not hasattr(stream, "socket"):
         stream = stream.transport_stream
     found: trio.socket.SocketType = stream.socket
@@ -141,7 +152,7 @@ def _socket(stream: Any) -> trio.socket.SocketType:
 
 
 def _has_ended(stream: trio.abc.Stream) -> bool:
-    """Whether the other side closed a connection that rests: nothing else would be readable on it."""
+    """Return whether the peer has closed an idle connection, which is the only reason for it to be readable."""
     try:
         with socket.socket(fileno=os.dup(_socket(stream).fileno())) as copy:
             return len(copy.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)) >= 0

@@ -1,7 +1,4 @@
-"""Sockets that accept (the unix socket and, over TLS, the network), and the streams that were accepted: reading,
-sending, deadlines and their end (api/DESIGN.md, "Connections").
-
-Owns who is at the other end, and how long a client may rest; refuses to know HTTP, which `protocol.py` speaks."""
+"""Accept API connections and manage their reads, writes, idle timeouts and shutdown, independently of HTTP."""
 
 import errno
 import math
@@ -31,40 +28,42 @@ BACKLOG = 512
 _CREDENTIALS = struct.Struct("3i")
 _EXHAUSTED = {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
 _PAUSE = 0.1
-"""Seconds without accepting when the process has no descriptor left: the kernel keeps callers waiting."""
+"""Seconds to pause accepting when out of descriptors or memory. The kernel queues new connections meanwhile."""
 READ_SIZE = 256 * 2**10
 _MESSAGES_SIZE = 16 * 2**10
-"""What is read at once of a websocket: the loop is held while its frames are taken apart, and the smallest have six
-bytes. A TLS record is no larger."""
+"""Bytes per websocket read, equal to one TLS record. Frames can be six bytes, and parsing them blocks the event loop.
+"""
 KEEP_ALIVE = 120.0
-"""Seconds that a connection may stay without a request, and in which the head of one must be complete."""
+"""Seconds that a connection may be idle, including the time to send the next request's headers."""
 _HEAR = 3.0
-"""Seconds for which clients on the network wait for a member that has just started to hear the others: it may have been
-away when the trust in them ended. Without a majority it goes by what it knows. It is less than `WATCH` of
-`node/cluster/recovery.py`: who recovers the cluster must hear of this one."""
+"""Seconds for which a freshly started member delays TLS clients while it catches up with the cluster.
+
+A client's trust may have been revoked while the member was offline. Without quorum, the local database is used. This
+must be shorter than the time for which a cluster recovery waits for members to respond.
+"""
 DRAIN_SECONDS = 2.0
-"""How long a client may go on sending what nobody reads."""
+"""Maximum seconds spent reading and discarding unwanted request data."""
 
 
 class Connection:
-    """A stream that was accepted, until either side ends it."""
+    """An accepted client connection."""
 
     def __init__(
         self, context: WorkerContext, stream: trio.abc.Stream, peer: Peer, let_in: Callable[[], None] = lambda: None
     ) -> None:
-        """`let_in` is called once it is no stranger's."""
+        """Wrap an accepted stream. `let_in` is called when its websocket is tied to a trusted caller."""
         self.stream = stream
         self.peer = peer
         self.idle = True
         self.closing = False
         self.callers: list[Caller] = []
-        """Whose trust this websocket needs: its client's, if that has any, and that of who began its operation."""
+        """Callers who must stay trusted for this websocket to stay open: its client and its operation's requestor."""
         self.is_websocket = False
-        """Whether it has become one, and has no end of its own."""
+        """Whether the connection was upgraded to a websocket, which does not end by itself."""
         self.is_strangers = False
-        """Whether nobody knew its client when it began."""
+        """Whether the client was untrusted when it connected."""
         self.cut_short = False
-        """Whether it ended before the client's request did."""
+        """Whether the connection is being closed before the client has finished sending its request."""
         self._context = context
         self._let_in = let_in
         self._deadline = trio.current_time() + KEEP_ALIVE
@@ -73,12 +72,12 @@ class Connection:
         self._is_distrusted = False
 
     def need(self, caller: Caller) -> None:
-        """This websocket lasts as long as the trust in a caller."""
+        """Keep this websocket open only for as long as `caller` is trusted."""
         self.callers.append(caller)
         self._let_in()
 
     async def read(self) -> bytes:
-        """What the client sent next; b"" at its end, at the idle deadline, and when the connection is being closed."""
+        """Return the next data from the client, or b"" on EOF, idle timeout or when the connection is closing."""
         if self.closing:
             return b""
         with trio.CancelScope(deadline=self._deadline) as self._reading:
@@ -89,52 +88,59 @@ class Connection:
         return b""
 
     async def send(self, event: Event) -> None:
-        """What hypercorn's protocol wants of the connection."""
+        """Handle a write or close event from hypercorn's protocol."""
         if isinstance(event, RawData):
             await self.write(event.data)
         elif isinstance(event, Closed):
             self.end()
 
     def begin_request(self) -> None:
-        """From now on reads wait for as long as it takes."""
+        """Mark the connection as busy and disable its idle timeout."""
         self.idle = False
         self._deadline = math.inf
 
     def end_request(self) -> None:
-        """The next must come within the keep-alive time, or none when the listener closes."""
+        """Mark the connection as idle and restart its idle timeout, or close it if the server is shutting down."""
         self.idle = True
         self._deadline = trio.current_time() + KEEP_ALIVE
         if self._context.terminated.is_set():
             self.end()
 
     async def write(self, data: bytes) -> None:
-        """Sends bytes, one sender at a time: a websocket's pongs come from another task than its messages.
-        trio.BrokenResourceError, also after `distrust`."""
+        """Send data to the client under a lock, because websocket pongs and messages come from different tasks.
+
+        Raises:
+            trio.BrokenResourceError: The connection is broken, or `distrust` was called.
+        """
         try:
             self._sending.acquire_nowait()
         except trio.WouldBlock:
             await self._sending.acquire()
         try:
             if self._is_distrusted:
-                raise trio.BrokenResourceError("the client is trusted no more")
+                raise trio.BrokenResourceError("the client is no longer trusted")
             await self.stream.send_all(data)
         finally:
             self._sending.release()
 
     def end(self) -> None:
-        """Ends the connection once what is being written is written."""
+        """Stop reading, so that the connection closes once the current write has finished."""
         self.closing = True
         self._reading.cancel()
 
     def distrust(self) -> None:
-        """Ends it, and sends nothing more: the end comes with the next read, which a client can put off as long as it
-        likes, by pings whose answers it does not take."""
+        """Close the connection of a client that is no longer trusted, and fail all further writes.
+
+        Closing alone takes effect at the next read, which a client could delay forever by not reading its pongs.
+        """
         self._is_distrusted = True
         self.end()
 
     async def close(self) -> None:
-        """Says goodbye, then reads for a moment what the client still sends: closing at once would reset the
-        connection, and the client would lose the answer that says why."""
+        """Close the connection gracefully: send EOF, then briefly discard any remaining request data.
+
+        Closing immediately would send a TCP reset, and the client could lose the error response.
+        """
         with trio.move_on_after(DRAIN_SECONDS) as scope:
             scope.shield = True
             try:
@@ -152,8 +158,7 @@ Speak = Callable[[Connection, App, WorkerContext], Awaitable[None]]
 
 
 class Server:
-    """Serves connections for one app, wherever they were accepted. `speak` answers the requests of one until it ends
-    (`protocol.serve`)."""
+    """Serves accepted connections for the API application. `speak` runs the HTTP protocol on one connection."""
 
     def __init__(self, app: App, speak: Speak) -> None:
         self._app = app
@@ -165,15 +170,15 @@ class Server:
 
     @property
     def busy(self) -> int:
-        """How many connections are in the middle of a request."""
+        """Number of connections with a request in progress."""
         return sum(not connection.idle for connection in self._connections)
 
     def trusts(self, peer: Peer) -> bool:
-        """Whether the client of a connection is trusted now."""
+        """Return whether a connection's peer is currently trusted."""
         return self._app.node.trust.judge(peer, {}) is not None
 
     async def serve(self, stream: trio.abc.Stream, peer: Peer, let_in: Callable[[], None] = lambda: None) -> None:
-        """Answers the requests of one connection until it ends. `let_in`: see `Connection`."""
+        """Serve the requests of one connection until it closes. `let_in` is passed to `Connection`."""
         if peer.kind == "tls" and trio.current_time() < self._hear_until:
             await self._hear_others()
         connection = Connection(self._context, stream, peer, let_in)
@@ -187,16 +192,18 @@ class Server:
                 self._gone.set()
 
     async def _hear_others(self) -> None:
-        """Returns once this member has applied all that was committed before it started, or cannot in time."""
+        """Wait briefly for this member to apply everything that was committed before it started."""
         self._hear_until = min(self._hear_until, trio.current_time() + _HEAR)
         with trio.move_on_at(self._hear_until):
             await self._app.node.log.barrier(math.inf)
             self._hear_until = -math.inf
 
     async def end_distrusted(self, log: Log) -> None:
-        """Ends the websockets and withdraws the tokens of who is trusted no more, until cancelled. Requests are judged
-        one by one; these would go on for ever: the websocket of events tells the secrets with which others' commands
-        can be joined."""
+        """Close the websockets and revoke the tokens of callers whose trust is revoked, until cancelled.
+
+        Unlike requests, these are authenticated only once. The events websocket would keep revealing the secrets of
+        other users' exec sessions.
+        """
         lasts = self._app.node.trust.lasts
         async with log.watch(CERTIFICATES.name, MEMBERS.name, SETTINGS.name) as changes:
             while True:
@@ -209,8 +216,10 @@ class Server:
                 await anext(changes)
 
     async def drain(self, grace: float) -> None:
-        """Lets requests in work end, at most `grace` seconds, and ends connections that rest. Nothing may be accepted
-        any more; what still runs afterwards ends with its nursery."""
+        """Close idle connections and websockets, and wait up to `grace` seconds for running requests.
+
+        The caller must have stopped accepting connections. Requests still running afterwards end with their nursery.
+        """
         await self._context.terminated.set()
         self._app.ending.set()
         for connection in list(self._connections):
@@ -224,16 +233,20 @@ class Server:
 
 
 def bind_unix(path: Path, group: int | None = None) -> socket.socket:
-    """A listening unix socket, open to root and `group` (the process' own by default).
+    """Create a listening Unix socket accessible to root and `group` (default: the process's group).
 
-    The file of a dead daemon is removed. NodeError when a daemon answers there (spec/security.md 1)."""
+    A stale socket file is replaced.
+
+    Raises:
+        NodeError: Another daemon is listening on the path.
+    """
     if path.exists() and stat.S_ISSOCK(path.stat().st_mode):
         if _is_alive(path):
             raise NodeError("LXD is already running")
         if "dead_sockets_are_replaced" not in Log.off:
             path.unlink()
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    # Nobody may connect between bind and chmod: the file is made without any rights.
+    # Create the file with no permissions, so that nobody can connect between bind and chmod.
     mask = os.umask(0o777)
     try:
         listening.bind(str(path))
@@ -261,7 +274,7 @@ def _is_alive(path: Path) -> bool:
 async def serve_unix(
     server: Server, listening: socket.socket, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Accepts on the unix socket until it is cancelled."""
+    """Accept and serve connections on the Unix socket until cancelled."""
     own = trio.socket.from_stdlib_socket(listening)
     async with trio.open_nursery() as nursery:
         task_status.started()
@@ -272,7 +285,7 @@ async def serve_unix(
 
 
 async def accept(listening: trio.socket.SocketType) -> trio.socket.SocketType:
-    """The next connection; what goes wrong with a single one is no reason to stop."""
+    """Accept the next connection, retrying after per-connection errors and resource exhaustion."""
     while True:
         try:
             accepted, _address = await listening.accept()
@@ -287,7 +300,7 @@ async def accept(listening: trio.socket.SocketType) -> trio.socket.SocketType:
 
 
 def unix_peer(accepted: trio.socket.SocketType) -> Peer:
-    """The process at the other end, as the kernel saw it connect."""
+    """Return the PID, UID and GID of a Unix socket's peer, from SO_PEERCRED."""
     raw = accepted.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     pid, uid, gid = _CREDENTIALS.unpack(raw)
     return Peer(kind="unix", address="@", uid=uid, gid=gid, pid=pid)

@@ -1,6 +1,4 @@
-"""The API's description in OpenAPI 3.0, made from the declarations of the routes.
-
-Owns the translation; refuses to describe anything by hand."""
+"""Generate the OpenAPI 3.0 description of the API from the route declarations."""
 
 import re
 from collections.abc import Sequence
@@ -17,7 +15,7 @@ _REFERENCE = "#/components/schemas/{name}"
 
 
 def describe(routes: Sequence[Route], version: str) -> dict[str, Any]:
-    """The document, with a schema for each struct that a route declares as body or answer."""
+    """Return the OpenAPI document, with a schema for each request and response type that a route declares."""
     types = [kind for one in routes for kind in (one.body, one.answer) if kind is not None]
     schemas, components = msgspec.json.schema_components(types, ref_template=_REFERENCE)
     named = iter(schemas)
@@ -34,7 +32,7 @@ def describe(routes: Sequence[Route], version: str) -> dict[str, Any]:
         "paths": paths,
         "components": {
             "schemas": components,
-            # OpenAPI 3.0 has no word for client certificates; 3.1 has.
+            # OpenAPI 3.0 has no scheme for client certificates; 3.1 does.
             "securitySchemes": {"certificate": {"type": "http", "scheme": "mutual-tls"}},
         },
     }

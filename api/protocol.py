@@ -1,8 +1,8 @@
-"""HTTP/1.1 in the task of its connection, without a task, a channel or a timer per request.
+"""HTTP/1.1 server loop that handles requests in the connection's own task, with a fast path for simple GETs.
 
-Owns requests, answers and the hot path (api/DESIGN.md, "Connections"); refuses to know routes and trust.
-hypercorn's TCPServer and HTTPStream are left out: the idle timer task, the feeding task and three sends a request
-were two thirds of the cost of a GET. Its H11Protocol stays, and its websockets."""
+It uses hypercorn's H11Protocol and websockets, but not its TCPServer and HTTPStream, whose extra tasks and sends
+accounted for two thirds of the cost of a GET.
+"""
 
 import http.client
 from collections.abc import Mapping
@@ -44,23 +44,23 @@ from lxdnode.node.wire import heads
 logger = structlog.get_logger(__name__)
 
 _MESSAGE_LIMIT = 4 * 2**20
-"""Bytes of a message that comes as one: the headers of a migration, with all its snapshots, are the largest."""
+"""Maximum size in bytes of a websocket message. The largest are migration headers that list all snapshots."""
 HEAD_LIMIT = 64 * 2**10
 DRAIN_BYTES = 256 * 2**10
-"""What is read of a body that the handler did not want, before the connection is given up."""
+"""Maximum bytes of an unread request body to discard before closing the connection instead."""
 _TOGETHER = 256
-"""Chunks of a body that are handed on as one: each costs the loop some microseconds, and one read may bring 40,000."""
+"""Maximum body chunks merged into one message. Each costs microseconds, and one read may contain 40,000."""
 _SMALL = 16 * 2**10
-"""Bytes that such a part counts at least when it is read for nothing."""
+"""Minimum size counted for each discarded body message."""
 _HOST = (b"host", b"lxd-node")
 _IGNORED = frozenset({b"sec-websocket-extensions", b"sec-websocket-protocol"})
 _NO_HANDSHAKE = (
-    "A websocket is asked for with Connection: Upgrade, a Sec-WebSocket-Key, Sec-WebSocket-Version: 13, and no body"
+    "A websocket request needs Connection: Upgrade, a Sec-WebSocket-Key, Sec-WebSocket-Version: 13, and no body"
 )
 
 
 def _configure() -> Config:
-    """hypercorn's settings for all connections."""
+    """Return the hypercorn configuration shared by all connections."""
     config = Config()
     config.include_server_header = False
     config.keep_alive_max_requests = 2**62
@@ -74,7 +74,7 @@ _CONFIG = _configure()
 
 
 async def serve(connection: Connection, app: App, context: WorkerContext) -> None:
-    """Reads and answers until the end of a connection; never raises but Cancelled."""
+    """Serve HTTP on a connection until it closes. Only trio.Cancelled propagates."""
     try:
         async with TaskGroup() as group:
             protocol = Protocol(connection, app, context, group)
@@ -93,19 +93,21 @@ async def serve(connection: Connection, app: App, context: WorkerContext) -> Non
 
 
 class Protocol(H11Protocol):
-    """HTTP/1.1 of one connection. hypercorn's `handle` takes what has come, and calls `_handle_events`: requests run
-    within that, websockets in a task of their own."""
+    """HTTP/1.1 protocol handler for one connection.
 
-    connection: Any  # h11.Connection, and H11WSConnection once it is a websocket
+    Requests run inline in `_handle_events`, which hypercorn calls for received data. Websockets get their own task.
+    """
+
+    connection: Any  # h11.Connection, or H11WSConnection after a websocket upgrade.
 
     def __init__(self, connection: Connection, app: App, context: WorkerContext, group: TaskGroup) -> None:
         self._accepted = connection
         self._app = app
         self._held = b""
-        self._ahead: Any = None  # what follows the part of the body that was handed out last
+        self._ahead: Any = None  # Look-ahead event after the last body message.
         self._bodiless = False
-        self._answered = trio.Event()  # whether a websocket is accepted, or its refusal is sent
-        self.discarding = trio.CancelScope()  # cancelled once nothing more is read
+        self._answered = trio.Event()  # Set once a websocket is accepted or its rejection is sent.
+        self.discarding = trio.CancelScope()  # Cancelled when reading ends.
         super().__init__(
             ASGIWrapper(partial(_run_websocket, app, group, self.discarding)),
             _CONFIG,
@@ -141,12 +143,14 @@ class Protocol(H11Protocol):
                 pass
 
     async def _handle_messages(self) -> None:
-        """What a websocket brings. A client may send messages along with its request: they wait for the answer.
-        Nothing is read while a refusal waits for its client: nobody would take it."""
+        """Process incoming websocket data, after the upgrade has been accepted or rejected.
+
+        Messages sent along with the upgrade request wait until then. Nothing is read while a rejection is being sent.
+        """
         stream = cast(WSStream, self.stream)
         if not self._answered.is_set():
             await self._answered.wait()
-        if stream is None or not stream.handshake.accepted:  # Whatever the reason: all that follows would be kept.
+        if stream is None or not stream.handshake.accepted:  # Otherwise all further data would be buffered.
             self._accepted.end()
             return
         if not isinstance(stream.connection, Pieces):
@@ -155,14 +159,15 @@ class Protocol(H11Protocol):
             await super()._handle_events()
         except wsproto.utilities.RemoteProtocolError as error:
             address = self._accepted.peer.address
-            logger.info("a client sent what is no websocket message", address=address, why=str(error))
+            logger.info("client sent an invalid websocket message", address=address, why=str(error))
             self._accepted.end()
-        if stream.buffer.length > _MESSAGE_LIMIT:  # hypercorn has refused it, and would keep all that follows.
+        # hypercorn has rejected the message but would buffer all further data.
+        if stream.buffer.length > _MESSAGE_LIMIT:
             self._accepted.cut_short = True
             self._accepted.end()
 
     async def _run_request(self, request: h11.Request) -> None:
-        """Runs one request to its end."""
+        """Handle one HTTP request completely, then prepare the connection for the next one."""
         if not request.target.startswith((b"/", b"*")) or STRAY.search(request.target):
             await self._send_error_response(400)
             self._accepted.end()
@@ -175,23 +180,25 @@ class Protocol(H11Protocol):
         if headers.get("upgrade", "").lower() == "websocket" and scope["method"] == "GET":
             await self._create_websocket(request, scope)
             return
-        # With a target another member may have to answer, which takes a tunnel; for a login the identity server.
+        # No fast path with a target (which may be forwarded) or a login (which may contact the identity server).
         looks_here = scope["method"] == "GET" and b"target=" not in scope["query_string"] and not logs_in
         route = self._app.hot.get(scope["raw_path"]) if looks_here else None
         if route is not None and "content-length" not in headers and "transfer-encoding" not in headers:
             await self._send_whole(self._app.answer_hot(route, scope))
         else:
             self._bodiless = scope["method"] == "HEAD"
-            # Quart runs it as an `HTTPRequest` (`api/app.py`), which calls `App.answer`.
+            # Quart runs this as an `HTTPRequest`, which calls `App.answer`.
             await self._app(cast(Any, scope), cast(Any, self._receive), cast(Any, self._respond))
         if self._accepted.is_strangers and "transfer-encoding" in headers:
-            await self._recycle(0)  # Chunks and trailers are dear, and would be read out of turn.
+            await self._recycle(0)  # Do not drain: chunks and trailers are expensive and would bypass the rate limit.
         else:
             await self._recycle(DRAIN_BYTES)
 
     async def _create_websocket(self, request: h11.Request, scope: dict[str, Any]) -> None:
-        """Answers a request for a websocket, here or on the member that has what it is about. Nobody needs compression
-        or protocols inside of it, so that hypercorn never reads what clients say of them."""
+        """Handle a websocket upgrade locally, or tunnel it to the member that owns the operation.
+
+        Extension and subprotocol headers are not needed, and are stripped so that hypercorn never parses them.
+        """
         wanted = [(name, value) for name, value in scope["headers"] if name not in _IGNORED]
         if not _is_handshake(wanted, scope["http_version"]):
             await self._send_whole(responses.error(400, _NO_HANDSHAKE))
@@ -206,10 +213,13 @@ class Protocol(H11Protocol):
             await self._create_stream(h11.Request(method=b"GET", headers=wanted, target=request.target))
 
     async def stream_send(self, event: StreamEvent) -> None:
-        """A websocket says here that it ended in order, and not that its connection broke: hypercorn calls both
-        abnormal when the client was first. It also follows a refusal that was broken off with a second answer."""
+        """Send a websocket stream event, working around two hypercorn problems.
+
+        hypercorn reports a clean close by the client as abnormal, and sends a second response after an interrupted
+        rejection.
+        """
         if isinstance(event, StreamResponse) and self.connection.h11_connection.our_state is not h11.SEND_RESPONSE:
-            raise trio.BrokenResourceError("the client has gone during the answer")
+            raise trio.BrokenResourceError("the client disconnected during the response")
         if isinstance(event, StreamClosed) or (isinstance(event, StreamResponse) and event.status_code == 101):
             self._answered.set()
         if isinstance(event, StreamClosed) and isinstance(self.stream, WSStream):
@@ -227,7 +237,7 @@ class Protocol(H11Protocol):
 
     def _scope(self, request: h11.Request) -> dict[str, Any]:
         path, _, query = bytes(request.target).partition(b"?")
-        # Routes are found by a name that can be one: a client's may hold anything, and nobody asks for it.
+        # Replace the untrusted, unused Host header with a valid one, because routing parses it.
         sent = dict(request.headers)
         left_out = (b"host",) if is_of_another_site(sent) else (b"host", b"origin")
         raw = [_HOST, *(header for header in request.headers if header[0] not in left_out)]
@@ -254,8 +264,10 @@ class Protocol(H11Protocol):
         }
 
     async def _receive(self) -> dict[str, Any]:
-        """The next part of the body, read from the connection now: nothing is buffered ahead of the handler. After
-        its end it waits until the client goes, as ASGI wants it."""
+        """ASGI `receive`: read the next part of the request body on demand, without buffering ahead.
+
+        After the end of the body, it waits for the client to disconnect, as ASGI requires.
+        """
         while True:
             if self._ahead is not None:
                 await trio.lowlevel.checkpoint()
@@ -273,16 +285,16 @@ class Protocol(H11Protocol):
                 return {"type": "http.request", "body": self._with_more(event), "more_body": True}
             elif isinstance(event, h11.EndOfMessage):
                 if self.connection.our_state is not h11.DONE:
-                    await self._take_turn()  # The body is decoded now, and its client has chosen the moment.
+                    await self._take_turn()  # The body is decoded next, at a time that the client controls.
                 return {"type": "http.request", "body": b"", "more_body": False}
             elif event is h11.PAUSED:
-                # The next request has come already: its client is there, and reading on would only fill memory.
+                # A pipelined request has arrived, so the client is connected. Reading on would only fill memory.
                 await trio.sleep_forever()
             else:
                 return {"type": "http.disconnect"}
 
     def _with_more(self, first: h11.Data) -> bytes:
-        """All of the body that was read: who sends it in many small chunks has them handled, and passed on, as one."""
+        """Merge the body chunks that have already been received, so that many small ones are handled as one."""
         parts = [first.data]
         while isinstance(event := self._next_event(), h11.Data) and len(parts) < _TOGETHER:
             parts.append(event.data)
@@ -296,7 +308,7 @@ class Protocol(H11Protocol):
             raise Invalid(f"malformed body: {error}") from error
 
     async def _respond(self, message: Mapping[str, Any]) -> None:
-        """Sends what the app answers: the head together with the first part of the body."""
+        """ASGI `send`: write the response, sending its headers together with the first part of the body."""
         if message["type"] == "http.response.start":
             headers = [*message["headers"], date()]
             code = message["status"]
@@ -311,7 +323,7 @@ class Protocol(H11Protocol):
             await self._accepted.write(data)
 
     async def _send_whole(self, response: Response) -> None:
-        """Sends a response whose body is in memory, at once."""
+        """Send an in-memory response in a single write."""
         headers = [(name.encode(), value.encode("latin1")) for name, value in response.headers]
         code = response.status_code
         head = self._encode(h11.Response(status_code=code, reason=reason(code), headers=[*headers, date()]))
@@ -319,15 +331,16 @@ class Protocol(H11Protocol):
         await self._accepted.write(head + body + self._encode(h11.EndOfMessage()))
 
     async def _send_error_response(self, status_code: int) -> None:
-        """The answer to what is no HTTP, in JSON like every other."""
+        """Send a JSON error response to a malformed HTTP request."""
         if self.connection.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             self._accepted.cut_short = True
             response = responses.error(status_code, "malformed HTTP request")
-            response.headers["Connection"] = "close"  # Else a member would keep it for the request of another client.
+            # Otherwise a forwarding member would reuse the connection for another client.
+            response.headers["Connection"] = "close"
             await self._send_whole(response)
 
     async def _recycle(self, left: int) -> None:
-        """Makes the connection ready for the next request, or ends it. `left`: as for `_drain`."""
+        """Prepare the connection for the next request, or close it. Discards up to `left` bytes of unread body."""
         try:
             if await self._drain(left):
                 self.connection.start_next_cycle()
@@ -340,7 +353,7 @@ class Protocol(H11Protocol):
         self._accepted.end()
 
     async def _drain(self, left: int) -> bool:
-        """Reads what the handler left of a body, up to so many bytes; whether both sides are done."""
+        """Discard up to `left` bytes of unread request body, and return whether the connection can be reused."""
         if self.connection.our_state is not h11.DONE or self.connection.they_are_waiting_for_100_continue:
             return False
         with trio.move_on_after(DRAIN_SECONDS):
@@ -358,8 +371,11 @@ class Protocol(H11Protocol):
 async def _run_websocket(
     app: App, group: TaskGroup, discarding: trio.CancelScope, scope: Any, receive: Any, send: Any
 ) -> None:
-    """What the handler has left unread is thrown away: hypercorn would wait for ever for room in its queue, and keep
-    the connection. As a method it would put each `Protocol` into a cycle, which only the collector frees."""
+    """Run a websocket handler, then discard its unread messages.
+
+    hypercorn would otherwise block on its full queue and never close the connection. This is not a method, because that
+    would put each `Protocol` in a reference cycle.
+    """
 
     async def discard() -> None:
         with discarding:
@@ -373,12 +389,12 @@ async def _run_websocket(
 
 
 def reason(code: int) -> bytes:
-    """The words beside a status code."""
+    """Return the HTTP reason phrase for a status code."""
     return http.client.responses.get(code, "").encode()
 
 
 def date() -> tuple[bytes, bytes]:
-    """The Date header of an answer."""
+    """Return the Date header for a response."""
     return (b"date", format_date_time(time()).encode("ascii"))
 
 
@@ -386,8 +402,11 @@ NO_BODY = Body(cast(Any, None), 0)
 
 
 def _is_handshake(headers: list[tuple[bytes, bytes]], version: str) -> bool:
-    """Whether a request can become a websocket. A stranger's headers may hold any bytes. One with a body could not be
-    passed on to another member: nobody reads the body. Of a later HTTP hypercorn asks for no key."""
+    """Return whether a request is a valid websocket handshake. The headers are untrusted and may hold any bytes.
+
+    A body is rejected because it could not be forwarded to another member. HTTP/1.1 is required because hypercorn
+    checks no key for later versions.
+    """
     if any(name == b"transfer-encoding" or (name == b"content-length" and int(value)) for name, value in headers):
         return False
     try:

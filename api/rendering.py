@@ -1,6 +1,4 @@
-"""Containers as JSON, rendered once for each state of their documents.
-
-Owns the cache of bytes that makes long lists cheap (api/DESIGN.md, "Reads"); refuses to read the host."""
+"""Render containers, snapshots and backups as API objects, caching each container's JSON to keep long lists fast."""
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
@@ -22,22 +20,27 @@ from lxdnode.node.profiles.records import PROFILES
 from lxdnode.node.store.documents import View
 
 _SLICE = 500
-"""Objects that are rendered before others get their turn on the loop."""
+"""Number of containers to render before yielding to the event loop."""
 _encoder = msgspec.json.Encoder()
 _Key = tuple[int, ...]
 
 
 @dataclass(frozen=True)
 class Seen:
-    """What a member knows that no document says. `members`: the numbers of those that answer. `states`: how containers
-    of its own are that could not be reported yet, by id; `stored`: whether their processes are."""
+    """Runtime state that this member knows but that is not in the database.
+
+    Attributes:
+        members: IDs of the members that are responding.
+        states: Power states of local containers that are not yet committed, by container ID.
+        stored: Uncommitted `stateful` flags, by container ID.
+    """
 
     members: Collection[int]
     states: Mapping[str, str]
     stored: Mapping[str, bool]
 
     def state(self, view: View, id: str) -> str:
-        """How a container is. Of a member that is away nobody knows that: Error."""
+        """Return a container's power state, or Error if its member is offline."""
         container = view.get(CONTAINERS, id)
         if container is None or container.member not in self.members:
             return ERROR
@@ -45,13 +48,13 @@ class Seen:
 
 
 class RenderedContainers:
-    """Rendered containers by id, each with the revisions of the documents that it was made from."""
+    """Cache of container JSON by ID, invalidated by the revisions of the records it was rendered from."""
 
     def __init__(self) -> None:
         self._known: dict[str, tuple[_Key, bytes]] = {}
 
     def render(self, view: View, id: str, seen: Seen) -> bytes:
-        """The JSON of a container."""
+        """Return a container's API object as JSON, from the cache if it is current."""
         key = _key(view, id, seen)
         known = self._known.get(id)
         if known is not None and known[0] == key:
@@ -67,7 +70,7 @@ class RenderedContainers:
         seen: Seen,
         more: Callable[[str], Mapping[str, Any]] | None = None,
     ) -> msgspec.Raw:
-        """The JSON of a list of containers. `more` gives further fields of each, by its id."""
+        """Return a JSON array of containers. `more` returns extra fields for a container ID."""
         parts = []
         for number, id in enumerate(ids, 1):
             text = self.render(view, id, seen)
@@ -89,7 +92,7 @@ def _key(view: View, id: str, seen: Seen) -> _Key:
 
 
 def show(view: View, found: Expanded, seen: Seen) -> Container:
-    """The container object of the API."""
+    """Build the API object of a container."""
     container, status, state = found.container, found.status, seen.state(view, found.id)
     return Container(
         architecture=container.architecture,
@@ -111,7 +114,7 @@ def show(view: View, found: Expanded, seen: Seen) -> Container:
 
 
 def show_snapshot(view: View, id: str, snapshot: SnapshotRecord) -> Snapshot:
-    """The object of a snapshot of the container with an id."""
+    """Build the API object of a snapshot of the container `id`."""
     was = snapshot_rules.as_container(view, id, snapshot)
     return Snapshot(
         architecture=snapshot.architecture,
@@ -130,7 +133,7 @@ def show_snapshot(view: View, id: str, snapshot: SnapshotRecord) -> Snapshot:
 
 
 def show_backup(container: str, backup: BackupRecord) -> Backup:
-    """The object of a backup of the container with a name."""
+    """Build the API object of a backup of the container named `container`."""
     return Backup(
         name=f"{container}/{backup.name}",
         creation_date=moment(backup.created_at),

@@ -1,8 +1,7 @@
-"""A request as its handler sees it: who asks, with which words, and the body, which is pulled from the connection as it
-is consumed.
+"""The request object passed to API handlers, with on-demand body reading, size limits, and JSON and form decoding.
 
-Owns the limits on bodies, how they are decoded as JSON or as form values, and the meaning of `null` (Go's zero value,
-spec/rest.md 1.1); refuses to buffer a stream, and to dispatch (`api/app.py` does)."""
+JSON `null` is treated as Go's zero value, as in LXD.
+"""
 
 import re
 import urllib.parse
@@ -23,64 +22,67 @@ from lxdnode.node.parts import Parts
 from lxdnode.node.store.documents import Draft, View
 
 JSON_LIMIT = 4 * 2**20
-"""Bytes of a JSON body. The store takes transactions of 512 KiB, so that more can mean nothing."""
+"""Maximum size in bytes of a JSON body. Transactions are limited to 512 KiB, so more would be useless."""
 THREAD_FROM = 256 * 2**10
-"""A JSON body from this size on is decoded in a thread, so that the loop is not held (node/DESIGN.md, "The event
-loop")."""
+"""JSON bodies of at least this many bytes are decoded in a thread, to avoid blocking the event loop."""
 GUEST_LIMIT = 32 * 2**10
-"""Bytes of the JSON body of a stranger: a certificate, or a joining server's hundred pools and networks."""
+"""Maximum JSON body size for untrusted clients. Enough for a certificate, or a join request with a hundred pools."""
 BODY_TIMEOUT = 60.0
-"""Seconds in which a body that is read whole must be complete."""
+"""Timeout in seconds for reading a whole request body into memory."""
 MOST_FIELDS, MOST_CHARACTERS = 100, 4096
-"""Of a form, or of the query of a URL; and of one value there, which may be a path."""
+"""Maximum number of form or query parameters, and maximum length of one value (which may be a path)."""
 STRAY = re.compile(rb"%(?![0-9A-Fa-f]{2})")
-"""A percent sign that escapes nothing. Python would take it as it is, after half a microsecond each."""
+"""Matches a percent sign that is not a valid escape. Python would accept these, at half a microsecond each."""
 
 _decoding = trio.CapacityLimiter(1)
-"""A parser does not let the loop run beside it: large bodies that come at once are decoded one by one."""
+"""Decodes large bodies one at a time, because the parser holds the GIL and would starve the event loop."""
 
 Receive = Callable[[], Awaitable[Mapping[str, Any]]]
 T = TypeVar("T")
 
 
 class ClientGone(NodeError):
-    """The client closed the connection before its body was complete."""
+    """The client closed the connection before sending the complete request body."""
 
 
 class Body:
-    """The body of one request: either streamed once, or read whole and kept (a request may be dispatched twice)."""
+    """A request body, which is either streamed once or buffered so that the request can be dispatched again."""
 
     def __init__(self, receive: Receive, length: int | None) -> None:
-        """`length` is None when it is not known beforehand (chunked)."""
+        """Wrap an ASGI `receive` function. `length` is None for a chunked body."""
         self._receive = receive
         self._length = length
         self._kept: bytes | None = None
         self._ended = False
         self.slot: Slot | None = None
-        """The request's slot: it is left while the client is waited for."""
+        """The request's concurrency slot, which is released while waiting for the client."""
         self.is_welcome: Callable[[], bool] = lambda: True
-        """Asked for each part: a client can hold its body back until nobody trusts it any more."""
+        """Checked for each chunk, because a client could delay its body until after its trust is revoked."""
         self.started = False
-        """Whether bytes were handed out as a stream: such a request cannot be repeated elsewhere."""
+        """Whether streaming has begun, after which the request cannot be retried on another member."""
 
     @property
     def is_empty(self) -> bool:
-        """Whether the head says that there is no body."""
+        """Whether the request headers declare an empty body."""
         return self._length == 0
 
     @property
     def kept(self) -> bytes | None:
-        """The whole body, when it was read already."""
+        """The complete body if it has been buffered, otherwise None."""
         return self._kept
 
     def __aiter__(self) -> AsyncIterator[bytes]:
         return self
 
     async def __anext__(self) -> bytes:
-        """The next chunk as it arrives, at most 256 KiB. ClientGone when the body ends early, Forbidden when the trust
-        in its client has ended.
+        """Return the next chunk of the request body, of at most 256 KiB.
 
-        Not a generator: one that is left in the middle would have to be closed by each who does."""
+        This is not an async generator, which every caller would have to close when stopping early.
+
+        Raises:
+            ClientGone: The client disconnected before the end of the body.
+            Forbidden: The client is no longer trusted.
+        """
         if self._kept is not None and not self.started:
             self.started = True
             return self._kept
@@ -104,15 +106,19 @@ class Body:
             return await self._receive()
 
     def keep(self, data: bytes) -> None:
-        """Puts back a body that was read to its end as a stream: it can be read once more, and sent elsewhere."""
+        """Buffer a body that was fully streamed, so that it can be read again or forwarded."""
         self._kept, self.started = data, False
 
     async def read(self, limit: int) -> bytes:
-        """The whole body. TooLarge when it has more than `limit` bytes, before they are read where it can be."""
+        """Read and buffer the whole request body.
+
+        Raises:
+            TooLarge: The body exceeds `limit` bytes. With a Content-Length, this is checked before reading.
+        """
         if self._kept is not None:
             return self._kept
         if self._length is not None and self._length > limit:
-            raise TooLarge(f"The body has {self._length} bytes, at most {limit} are taken")
+            raise TooLarge(f"The request body has {self._length} bytes, but at most {limit} are allowed")
         data = bytearray()
         with trio.move_on_after(BODY_TIMEOUT) as scope:
             async for chunk in self:
@@ -126,15 +132,21 @@ class Body:
 
 
 async def decode(body: bytes, kind: type[T]) -> T:
-    """The body as `kind`; unknown fields are ignored, null is the same as absent. Invalid with the parser's words."""
+    """Decode a JSON request body as `kind`, ignoring unknown fields and treating null as absent.
+
+    Raises:
+        Invalid: The body is malformed or does not match the type.
+    """
     if len(body) < THREAD_FROM:
         return _decode(body, kind)
     return await trio.to_thread.run_sync(_decode, body, kind, limiter=_decoding)
 
 
 def form(body: bytes) -> dict[str, str] | None:
-    """The first value of each field of a form, or None for a body that is none: `curl -d` calls JSON and files forms as
-    well."""
+    """Parse a URL-encoded form into the first value of each field, or return None if the body is not a form.
+
+    `curl -d` also labels JSON and files as forms.
+    """
     if body.lstrip()[:1] in (b"{", b"[") or STRAY.search(body):
         return None
     try:
@@ -144,7 +156,11 @@ def form(body: bytes) -> dict[str, str] | None:
 
 
 def fields(text: str) -> dict[str, str]:
-    """The first value of each field of a form or of a query. Invalid for more than MOST_FIELDS."""
+    """Parse a form or query string into the first value of each field.
+
+    Raises:
+        Invalid: There are too many fields, or a value is too long.
+    """
     try:
         found = urllib.parse.parse_qs(text, keep_blank_values=True, max_num_fields=MOST_FIELDS)
     except ValueError:
@@ -164,21 +180,24 @@ def _decode(body: bytes, kind: type[T]) -> T:
     except (msgspec.DecodeError, RecursionError) as fault:
         raise Invalid(_words(fault)) from None
     except UnicodeDecodeError:
-        raise Invalid("json: a text is no UTF-8") from None
+        raise Invalid("json: a string is not valid UTF-8") from None
     try:
         return msgspec.convert(_zeroed(msgspec.json.decode(body), kind), kind)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as fault:  # What follows may be no JSON either.
+    # The rest of the body may be invalid JSON.
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as fault:
         raise Invalid(_words(fault)) from None
 
 
 def _words(fault: Exception) -> str:
-    """The parser's words, said to be about the body: `json: Expected `str`, got `int` - at `$.name``."""
+    """Return a JSON parser's error message with the prefix `json: `."""
     return f"json: {fault}"
 
 
 def _zeroed(value: Any, kind: Any) -> Any:
-    """`value` without the fields of structs that are null, and with "" for null texts in maps: Go writes null for
-    every map and list that was never set, and the `lxc` client sends them."""
+    """Drop null struct fields from decoded JSON, and replace null strings with "".
+
+    Go clients such as `lxc` send null for every map and list that was never set.
+    """
     if not isinstance(value, dict | list):
         return "" if value is None and kind is str else value
     types, origin, arguments = _shape(kind)
@@ -198,24 +217,26 @@ def _zeroed(value: Any, kind: Any) -> Any:
 
 @cache
 def _shape(kind: Any) -> tuple[Mapping[str, Any] | None, Any, tuple[Any, ...]]:
-    """What a type is made of: the types of a struct's fields by their names in JSON, its origin and its arguments.
-    Kept, because a body may have tens of thousands of objects, and it takes longer to find out than to read one."""
+    """Return a type's struct field types by JSON name (or None), its origin and its type arguments.
+
+    Cached, because this is slower than decoding an object and a body may contain tens of thousands.
+    """
     is_struct = isinstance(kind, type) and issubclass(kind, msgspec.Struct)
     types = {field.encode_name: field.type for field in msgspec.structs.fields(kind)} if is_struct else None
     return types, get_origin(kind), get_args(kind)
 
 
 def headers_of(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
-    """The headers of a request by their names in lower case; of a repeated one the last counts."""
+    """Return request headers as a dict with lowercase names. For a repeated header, the last value wins."""
     return {name.decode("latin1").lower(): value.decode("latin1") for name, value in raw}
 
 
 CONTAINERS, INSTANCES = "/1.0/containers", "/1.0/instances"
-"""Two paths of the same objects. Answers name them by the path of the request."""
+"""The two equivalent URL prefixes of containers. Responses use the same prefix as the request."""
 
 
 class Call:
-    """One request, as a handler sees it."""
+    """An API request as passed to a route handler."""
 
     def __init__(
         self,
@@ -237,102 +258,132 @@ class Call:
         self.arguments = arguments
         self.query_string = query_string
         self.socket: Any = None
-        """The websocket (`api/websockets.py`) of a websocket route."""
+        """The websocket, for a websocket route."""
         self.form: Mapping[str, str] = {}
         self.stale: int | None = None
-        """The index that a read was answered from, when the cluster could not confirm it in time."""
+        """Log index of the possibly stale snapshot that was read, if the read barrier timed out."""
         self._body = body
 
     @cached_property
     def query(self) -> dict[str, str]:
-        """The first value of each query parameter, or form value of that name (spec/rest.md 1.1)."""
+        """The first value of each query parameter, falling back to form fields of the same name."""
         text = self.query_string.decode("latin1")
         return {**self.form, **fields(text)} if text else dict(self.form)
 
     @property
     def recursion(self) -> bool:
-        """Whether a list shows objects instead of URLs: any number but 0 (spec/rest.md 1.7)."""
+        """Whether `?recursion` is a non-zero number, so that a list returns objects instead of URLs."""
         text = self.query.get("recursion", "").lstrip("+-")
         return text.isdecimal() and bool(text.strip("0"))
 
     @property
     def containers(self) -> str:
-        """The path by which this client knows containers."""
+        """The URL prefix that this request uses for containers: /1.0/instances or /1.0/containers."""
         return INSTANCES if self.path.startswith(INSTANCES) else CONTAINERS
 
     @property
     def request(self) -> str:
-        """Method and path, as histories and logs name the request."""
+        """The request's method and path, as recorded in the history and the log."""
         return f"{self.method} {self.path}"
 
     @property
     def transaction(self) -> str | None:
-        """The id under which a client repeats a write whose outcome it does not know. Invalid when it is no uuid."""
+        """The idempotency ID from the X-LXD-Node-Transaction header, or None.
+
+        Raises:
+            Invalid: The header is not a UUID.
+        """
         id = self.headers.get("x-lxd-node-transaction")
         if not id:
             return None
         try:
             return str(uuid.UUID(id))
         except ValueError:
-            raise Invalid(f"X-LXD-Node-Transaction: '{id}' is no uuid") from None
+            raise Invalid(f"X-LXD-Node-Transaction: '{id}' is not a valid UUID") from None
 
     def work_in(self, slot: Slot) -> None:
-        """The slot of this request, which it leaves while it waits for its body."""
+        """Attach the request's concurrency slot, so that it is released while waiting for the body."""
         self._body.slot = slot
 
     @property
     def limit(self) -> int:
-        """Bytes of a body of this caller that are kept in memory."""
+        """Maximum size in bytes of a buffered request body, which depends on whether the caller is trusted."""
         return JSON_LIMIT if self.caller.trusted else GUEST_LIMIT
 
     async def json(self, kind: type[T]) -> T:
-        """The JSON body as `kind` (a msgspec Struct, as a rule). Invalid with the parser's words; TooLarge."""
+        """Read the request body and decode it from JSON as `kind`.
+
+        Raises:
+            Invalid: The body is malformed or does not match the type.
+            TooLarge: The body exceeds the caller's size limit.
+        """
         return await decode(await self._body.read(self.limit), kind)
 
     async def body(self, limit: int = JSON_LIMIT) -> bytes:
-        """The whole body, of at most `limit` bytes. TooLarge above it."""
+        """Read the whole request body.
+
+        Raises:
+            TooLarge: The body exceeds `limit` bytes.
+        """
         return await self._body.read(limit)
 
     def stream(self) -> AsyncIterator[bytes]:
-        """The body in chunks of at most 256 KiB, read from the connection as they are consumed. ClientGone when the
-        client goes before its end."""
+        """Iterate over the request body in chunks of at most 256 KiB, read from the connection on demand.
+
+        Raises:
+            ClientGone: The client disconnected before the end of the body.
+        """
         return self._body
 
     def keep(self, data: bytes) -> None:
-        """Puts back a body that was read to its end by `stream`, for a request that another member must answer."""
+        """Buffer a body that was fully read through `stream`, so that the request can be forwarded."""
         self._body.keep(data)
 
     def check_project(self) -> None:
-        """NotFound for a client that means another project than LXD's default one: it would read and delete what is not
-        its own."""
+        """Reject requests for any project but the default one, so that they do not act on the wrong objects.
+
+        Raises:
+            NotFound: `?project` names another project.
+        """
         if (project := self.query.get("project", "")) not in ("", "default"):
-            raise NotFound(f"Project '{project}' not found: there are no projects here, leave it out")
+            raise NotFound(f"Project '{project}' not found: only the default project is supported")
 
     def target(self, view: View) -> int | None:
-        """The number of the member that `?target` names, or None without it. NodeError with LXD's words."""
+        """Return the ID of the member named by `?target`, or None if there is no such parameter.
+
+        Raises:
+            NodeError: No member has that name.
+        """
         name = self.query.get("target", "")
         return targeted(view, name) if name else None
 
     def other_target(self, view: View) -> int | None:
-        """The number of another member that `?target` names; None when the request is meant for this one."""
+        """Return the ID of the member named by `?target`, or None if there is no target or it is this member."""
         number = self.target(view)
         return None if number == self.node.member else number
 
     def match(self, etag: str) -> None:
-        """PreconditionFailed when the client changed what it read under another ETag (spec/rest.md 1.9). HTTP wants
-        quotes around it, which LXD 5.0 has and 3.3 had not: both are taken."""
+        """Check the If-Match header against an object's current ETag.
+
+        Both quoted (LXD 5.0) and unquoted (LXD 3.3) values are accepted.
+
+        Raises:
+            PreconditionFailed: The ETags differ.
+        """
         given = self.headers.get("if-match", "").strip('"')
         if given and given != etag:
             raise PreconditionFailed(f"ETag doesn't match: {etag} vs {given}")
 
     def match_early(self, etag: str) -> None:
-        """As `match`, ahead of a rule that matches again. Not under a client's id: the request may be a repeat, and
-        have changed the ETag itself."""
+        """Check the ETag before a transaction that will check it again.
+
+        Skipped if the client sent a transaction ID, because an earlier attempt may itself have changed the ETag.
+        """
         if self.transaction is None:
             self.match(etag)
 
     async def transact(self, rule: Callable[[Draft], T], *, waits: bool = False) -> T:
-        """Commits what `rule` writes on behalf of the caller (see `Store.transact`)."""
+        """Commit a transaction on behalf of the caller, checking within it that the caller is still trusted."""
 
         def checked(draft: Draft) -> T:
             check_lasts(self.caller, draft)
@@ -343,7 +394,9 @@ class Call:
         )
 
     async def view(self) -> View:
-        """A linearizable snapshot. When the cluster cannot confirm one in time, the local one: the answer says so with
-        header and field `stale` (api/DESIGN.md, "Reads")."""
+        """Return a linearizable database snapshot.
+
+        If the read barrier times out, the local snapshot is returned and the response is marked as stale.
+        """
         self.stale = await self.node.store.barrier()
         return self.node.store.view()

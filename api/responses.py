@@ -1,6 +1,4 @@
-"""The answers of the API: LXD's envelopes, their ETags, and which error has which code.
-
-Owns every HTTP status that a route can give (spec/rest.md 1.3, 1.4); refuses to know routes."""
+"""Build API responses in LXD's format, compute ETags, and map exceptions to HTTP status codes."""
 
 import hashlib
 from collections.abc import AsyncIterable, Mapping
@@ -39,7 +37,7 @@ encoder = msgspec.json.Encoder()
 
 
 class Rendered(Protocol):
-    """What `operation` needs of an operation (`node/operations/operations.py`)."""
+    """Interface of an operation, as needed to build its 202 response."""
 
     @property
     def id(self) -> str: ...
@@ -48,7 +46,7 @@ class Rendered(Protocol):
 
 
 def sync(metadata: Any, etag: str | None = None) -> Response:
-    """200 with an object or a list; `metadata` is anything that msgspec encodes, also `msgspec.Raw` bytes."""
+    """Return a 200 synchronous response. `metadata` is anything that msgspec can encode, including `msgspec.Raw`."""
     response = TrioResponse(encoder.encode(_SYNC | {"metadata": metadata}), 200, content_type=JSON)
     if etag is not None:
         response.headers["ETag"] = etag
@@ -56,26 +54,24 @@ def sync(metadata: Any, etag: str | None = None) -> Response:
 
 
 def etag_of(value: Any) -> str:
-    """The ETag of an object: which of its fields are hashed, a client finds out by comparing (spec/rest.md 1.9).
-
-    Lower-case hex SHA-256 of the compact JSON text of `value`, its map keys sorted, with a newline at the end."""
+    """Return a value's ETag: the hex SHA-256 of its compact JSON with sorted keys and a trailing newline, as in LXD."""
     return hashlib.sha256(msgspec.json.encode(value, order="deterministic") + b"\n").hexdigest()
 
 
 def empty() -> Response:
-    """200 with `metadata: {}`: done, and nothing to show."""
+    """Return a 200 synchronous response with empty metadata."""
     return sync({})
 
 
 def created(location: str) -> Response:
-    """201 for what was made or renamed; `location` is a path that starts with `/1.0/`. status_code stays 200."""
+    """Return a 201 response for a created or renamed object at `location`. The body's status_code is still 200."""
     response = TrioResponse(encoder.encode(_SYNC | {"metadata": None}), 201, content_type=JSON)
     response.headers["Location"] = location
     return response
 
 
 def operation(op: Rendered) -> Response:
-    """202: the work was started, and `op` shows how it goes."""
+    """Return the 202 response for a background operation that was started."""
     url = f"/1.0/operations/{op.id}"
     body = {
         "type": "async",
@@ -97,8 +93,10 @@ def raw(
     length: int | None = None,
     content_type: str = "application/octet-stream",
 ) -> Response:
-    """200 without an envelope: a file or a log. A body in chunks is sent as they come, with `length` as its
-    Content-Length when it is known, else chunked."""
+    """Return a 200 response without the JSON envelope, such as a file or a log.
+
+    A streamed body is sent with `length` as its Content-Length, or chunked if that is None.
+    """
     response = TrioResponse(body, 200, headers=dict(headers or {}), content_type=content_type)
     if length is not None:
         response.headers["Content-Length"] = str(length)
@@ -106,8 +104,10 @@ def raw(
 
 
 def error(code: int, words: str) -> Response:
-    """An error envelope; clients show `words`. The three empty fields are LXD 5.0.2's (spec/rest.md 1.3 has none):
-    today's clients decode one struct for every answer."""
+    """Return an LXD error response with the given status and message.
+
+    It includes the empty fields of LXD 5.0.2, because current clients decode every response into one struct.
+    """
     body = {"type": "error", "status": "", "status_code": 0, "operation": "", "error_code": code, "error": words}
     response = TrioResponse(encoder.encode(body | {"metadata": None}), code, content_type=JSON)
     response.headers["X-Content-Type-Options"] = "nosniff"
@@ -115,13 +115,12 @@ def error(code: int, words: str) -> Response:
 
 
 def login(code: int, body: bytes, headers: Mapping[str, str]) -> Response:
-    """What makes a client log in, which has a form of its own (spec/security.md 6)."""
+    """Return the response that starts a Candid login. It does not use LXD's JSON envelope."""
     return TrioResponse(body, code, headers=dict(headers))
 
 
 def mark_stale(response: Response, index: int) -> Response:
-    """The same answer, saying that it shows the state at `index`, which the cluster did not confirm (api/DESIGN.md,
-    "Reads")."""
+    """Mark a response, by a header and a `stale` field, as based on the unconfirmed state at log index `index`."""
     response.headers["X-LXD-Node-Stale"] = str(index)
     body = response.response
     if isinstance(body, DataBody) and response.content_type == JSON and body.data.endswith(b"}"):
@@ -130,8 +129,7 @@ def mark_stale(response: Response, index: int) -> Response:
 
 
 def failure(exception: Exception, request: str) -> Response:
-    """The answer to a request whose handler raised. What neither the node nor the host has refused is a fault of ours:
-    it is logged with its traceback, and the client is told so."""
+    """Convert a handler's exception to a response. Internal errors are also logged with their traceback."""
     found = errors.cause(exception)
     if isinstance(found, errors.AlreadyDone):
         return empty()
@@ -141,5 +139,5 @@ def failure(exception: Exception, request: str) -> Response:
 
 
 def code_of(exception: BaseException) -> int:
-    """The HTTP code of an error; 500 for everything that has none of its own."""
+    """Return the HTTP status code for an exception, defaulting to 500."""
     return next((code for kind, code in _CODES if isinstance(exception, kind)), 500)

@@ -1,6 +1,4 @@
-"""Routes, declared once: what each says of itself (path, method, who may call it).
-
-Refuses to dispatch (`api/app.py` does)."""
+"""The `route` decorator, which declares an API endpoint's method, path and access rules."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -12,21 +10,29 @@ from quart.wrappers import Response
 from lxdnode.api.request import Call
 
 Handler = Callable[[Call], Awaitable[Response] | Awaitable[None] | Response]
-"""Most are asynchronous and answer; those of websockets may end without, hot ones are plain functions."""
+"""A route handler. Most are async and return a response; websocket handlers may return None, and fast-path ones are
+sync.
+"""
 H = TypeVar("H", bound=Handler)
 
 
 @dataclass(frozen=True)
 class Route:
-    """One method of one path. `path` has its variable parts as `<name>`, or `<path:name>` where slashes belong to it.
+    """Declaration of one API endpoint: an HTTP method, a path and its handler.
 
-    guest: untrusted clients may call it, and `call.caller.trusted` tells. invited: whether an untrusted client may call
-    it all the same, since it has a secret for what it asks. hot: the handler is a plain function over the snapshot,
-    answered by the connection, without a task; the path has no variable parts then. websocket: the handler gets
-    `call.socket`. long: it may wait for as long as the client likes (it takes no slot, and ends when the client goes).
-    target: `?target=MEMBER` says where it is done. once: it writes under `call.transaction`, so that a client may
-    repeat it. extension: what brings it. `body` and `answer` are the types of the JSON body and of `metadata`, for the
-    generated reference."""
+    Attributes:
+        path: URL pattern with variables as `<name>`, or `<path:name>` if they may contain slashes.
+        guest: Untrusted clients may call it. The handler must check `call.caller.trusted`.
+        invited: Returns whether an untrusted client may call it anyway, because it presents a valid secret.
+        hot: Fast path: the handler is synchronous and runs in the connection's task. The path must have no variables.
+        websocket: The handler gets a websocket in `call.socket`.
+        long: The handler may wait indefinitely. It takes no concurrency slot and is cancelled on disconnect.
+        target: Supports `?target=MEMBER`.
+        once: Supports the X-LXD-Node-Transaction header, which makes retries idempotent.
+        extension: The LXD API extension that introduced it.
+        body: Type of the JSON request body, for the OpenAPI description.
+        answer: Type of the response's `metadata`, for the OpenAPI description.
+    """
 
     method: str
     path: str
@@ -44,11 +50,11 @@ class Route:
 
     def __post_init__(self) -> None:
         if self.hot and ("<" in self.path or self.method != "GET"):
-            raise ValueError(f"{self.method} {self.path}: only GET of a path without variable parts can be hot")
+            raise ValueError(f"{self.method} {self.path}: only a GET route without path variables can be hot")
 
 
 class Options(TypedDict, total=False):
-    """What a declaration may say beyond method and path (see `Route`)."""
+    """Optional keyword arguments of the `route` decorator. See `Route` for their meaning."""
 
     guest: bool
     invited: Callable[[Call], bool]
@@ -63,7 +69,7 @@ class Options(TypedDict, total=False):
 
 
 def route(method: str, path: str, **options: Unpack[Options]) -> Callable[[H], H]:
-    """Declares the decorated function as the handler of a method of a path."""
+    """Declare the decorated function as the handler for an HTTP method and path."""
 
     def declare(handler: H) -> H:
         vars(handler).setdefault("routes", []).append(Route(method, path, handler, **options))
@@ -73,6 +79,6 @@ def route(method: str, path: str, **options: Unpack[Options]) -> Callable[[H], H
 
 
 def declared(module: ModuleType) -> list[Route]:
-    """The routes that the functions of a module declare, in the order of the file."""
+    """Return the routes declared by a module's functions, in source order."""
     own = (value for value in vars(module).values() if getattr(value, "__module__", None) == module.__name__)
     return [one for value in own for one in getattr(value, "routes", [])]

@@ -1,9 +1,8 @@
-"""The network listener: TLS on core.https_address and cluster.https_address, for clients, members and Raft alike.
+"""TLS listener on core.https_address and cluster.https_address, for API and Raft connections, selected by ALPN.
 
-Owns handshakes, the certificate that is shown and the addresses that are bound; all change while it runs. Every client
-certificate gets through, as LXD wants it, and is judged later by its fingerprint: Python's `ssl` refuses self-signed
-ones during the handshake, so the context is pyOpenSSL's (the stream is `node/wire/tls.py`). Refuses to know HTTP and
-Raft: ALPN says which of the two gets the stream."""
+Addresses and certificates can change at run time. As in LXD, any client certificate passes the handshake and is
+authenticated later by fingerprint. That requires pyOpenSSL, because Python's `ssl` rejects self-signed certificates.
+"""
 
 import errno
 import ipaddress
@@ -43,21 +42,26 @@ _CIPHERS = (
 )
 PORT = 8443
 HANDSHAKE_TIMEOUT = 10.0
-"""Seconds that a client has for its handshake."""
+"""Seconds that a client has to complete the TLS handshake."""
 THREADS = 2
-"""Handshakes computed at a time: 64 at once had held the loop for 65 ms. One address has no more in the queue for them.
-Rejected: a pause in accepting while that is long. Whoever keeps it long then fills the kernel's, for everybody."""
+"""Concurrent handshake threads, and the queue limit per address. 64 concurrent handshakes stalled the event loop for 65
+ms.
+
+Pausing accept() instead would let an attacker fill the kernel's backlog for everyone.
+"""
 _STEPS = 6
-"""Steps of a handshake that go before new connections of its address. Most have three; each read makes one."""
+"""Handshake steps that take priority over new connections from the same address. Each read is a step; three are
+typical.
+"""
 TRIES, PAUSE = 10, 0.1
-"""How often a bind is tried while something is still there, and the seconds between (spec/security.md 1)."""
+"""Number of bind attempts while an address is in use, and the seconds between them."""
 
 _OWN_NAME = OWN_NAME.encode()
 OnRaft = Callable[[trio.abc.Stream, Peer], Awaitable[None]]
 
 
 class _Queue:
-    """The handshakes of one address on their way to the threads."""
+    """Queue of one client address's TLS handshakes for the worker threads."""
 
     def __init__(self, threads: trio.CapacityLimiter) -> None:
         self._threads = threads
@@ -65,12 +69,14 @@ class _Queue:
         self._door = trio.Lock()
 
     async def enter(self) -> None:
-        """Lets in one new connection for each round of steps. More would end the older ones before they are through."""
+        """Admit one new connection per round of handshake steps, so that new ones do not evict those in progress."""
         async with self._door, self._turns:
             pass
 
     async def compute(self, numbers: Iterator[int], step: Callable[[], str]) -> str:
-        """Runs a step in a thread, when it has its turn. `numbers` counts those of its handshake."""
+        """Run one handshake step in a thread, in turn with the address's others. `numbers` counts this handshake's
+        steps.
+        """
         if next(numbers) >= _STEPS:
             await self.enter()
         async with self._turns:
@@ -78,10 +84,10 @@ class _Queue:
 
 
 class TlsListener:
-    """Accepts on any number of addresses, once it runs."""
+    """Accepts TLS connections on any number of addresses. Start `run` before calling `listen`."""
 
     def __init__(self, pair: KeyPair, own: KeyPair, authority: str | None = None) -> None:
-        """`authority` is the CA of PKI mode (PEM)."""
+        """Create the listener. `authority` is the PEM CA certificate in PKI mode."""
         self._server: Server
         self._on_raft: OnRaft
         self._threads = trio.CapacityLimiter(THREADS)
@@ -93,8 +99,10 @@ class TlsListener:
         self.show(pair, own)
 
     def show(self, pair: KeyPair, own: KeyPair) -> None:
-        """Shows other certificates from the next connection on; open ones stay. `pair` is for everybody, `own` for who
-        asks for the member's own key."""
+        """Switch the server certificates for new connections.
+
+        `own` is presented to members that request this member's own certificate by SNI, and `pair` to everyone else.
+        """
         asked = make_context(own, self._authority)
         self._context = make_context(pair, self._authority)
         self._context.set_tlsext_servername_callback(
@@ -104,7 +112,7 @@ class TlsListener:
     async def run(
         self, server: Server, on_raft: OnRaft, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Holds the connections until it is cancelled. `on_raft` gets the streams that ask for Raft."""
+        """Serve connections until cancelled. Streams that negotiate the Raft protocol are passed to `on_raft`."""
         self._server, self._on_raft = server, on_raft
         async with trio.open_nursery() as self._nursery:
             task_status.started()
@@ -112,14 +120,17 @@ class TlsListener:
 
     @property
     def addresses(self) -> frozenset[str]:
-        """What is listened on, as the settings have it."""
+        """Addresses that the listener is bound to, in the form used in the configuration."""
         return frozenset(self._accepting)
 
     async def listen(self, addresses: Collection[str]) -> None:
-        """Listens on these addresses and on no other; one that stays is not interrupted. NodeError when one cannot be
-        bound; those before are listened on again then."""
+        """Listen on exactly the given addresses, without interrupting those that are unchanged.
+
+        Raises:
+            NodeError: An address cannot be bound. The previous addresses are restored.
+        """
         before = self.addresses
-        # First closed, then opened: a wildcard and an address of the same port exclude each other.
+        # Close first: a wildcard and a specific address cannot share a port.
         self.close(before.difference(addresses))
         try:
             await self._open(addresses)
@@ -130,24 +141,24 @@ class TlsListener:
             raise NodeError(f"cannot listen on https socket: {reason}") from error
 
     def close(self, addresses: Collection[str]) -> None:
-        """Stops accepting there; what is connected stays."""
+        """Stop accepting on the given addresses, leaving existing connections open."""
         for address in addresses:
             self._accepting.pop(address).cancel()
 
     async def _open(self, addresses: Collection[str]) -> None:
         for address in sorted(set(addresses) - self.addresses):
             bound = await _bind_patiently(address)
-            assert self._nursery is not None, "run() comes first"
+            assert self._nursery is not None, "run() must be started first"
             self._accepting[address] = trio.CancelScope()
             self._nursery.start_soon(self._accept, bound, self._accepting[address])
 
     async def _open_again(self, addresses: Collection[str]) -> None:
-        """One that is gone meanwhile keeps the others from nothing."""
+        """Rebind the previous addresses after a failed change, logging and skipping any that fail."""
         for address in addresses:
             try:
                 await self._open([address])
             except OSError as error:
-                logger.error("an address is not listened on any more", address=address, error=str(error))
+                logger.error("failed to listen on a previous address again", address=address, error=str(error))
 
     async def _accept(self, bound: socket.socket, scope: trio.CancelScope) -> None:
         assert self._nursery is not None
@@ -157,7 +168,7 @@ class TlsListener:
                 self._nursery.start_soon(self._serve, accepted)
 
     async def _serve(self, accepted: trio.socket.SocketType) -> None:
-        """Shakes hands with one client and serves it."""
+        """Perform the TLS handshake with one client and serve its connection."""
         stream = TLSStream(trio.SocketStream(accepted), self._context)
         try:
             host, port = accepted.getpeername()[:2]
@@ -168,7 +179,7 @@ class TlsListener:
             if not waiting.cancel_called:
                 await self._converse(stream, queue, host, port)
         except OSError as error:
-            logger.debug("a client has gone before it was served", error=str(error))
+            logger.debug("client disconnected before it was served", error=str(error))
         finally:
             await trio.aclose_forcefully(stream)
 
@@ -185,12 +196,12 @@ class TlsListener:
                 await self._server.serve(stream, peer, partial(self._strangers.let_go, scope))
 
     async def _shake_hands(self, stream: TLSStream, queue: _Queue) -> bool:
-        """Whether TLS stands. What a client sends instead of TLS is its own fault, and no news."""
+        """Perform the server side of a TLS handshake, and return whether it succeeded. Failures are only debug-logged."""
         try:
             with trio.fail_after(HANDSHAKE_TIMEOUT):
                 await stream.do_handshake(partial(queue.compute, count()))
         except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError) as error:
-            logger.debug("no TLS connection", error=str(error))
+            logger.debug("TLS handshake failed", error=str(error))
             return False
         return True
 
@@ -201,7 +212,12 @@ class TlsListener:
 
 
 async def _bind_patiently(address: str) -> socket.socket:
-    """A listening socket of an address; who was told to leave it may need a moment. OSError, or Invalid."""
+    """Bind a listening socket, retrying briefly while the address is in use.
+
+    Raises:
+        Invalid: The address is malformed.
+        OSError: The address cannot be bound.
+    """
     for _attempt in range(TRIES - 1):
         try:
             return bind(*parse_address(address))
@@ -213,19 +229,21 @@ async def _bind_patiently(address: str) -> socket.socket:
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """(host, port) of `host`, `host:port`, `[v6]:port`, `:port` or a bare IPv6 address; 8443 when no port is given.
+    """Parse `host`, `host:port`, `[v6]:port`, `:port` or a bare IPv6 address into (host, port). Default port: 8443.
 
-    Invalid for anything else."""
+    Raises:
+        Invalid: The address is malformed.
+    """
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]") or _is_v6(text):
         host, port = text, str(PORT)
     if not port.isdecimal() or int(port) > 65535:
-        raise Invalid(f"Invalid address '{text}': '{port}' is no port")
+        raise Invalid(f"Invalid address '{text}': '{port}' is not a valid port")
     host = host.strip("[]")
     try:
         host.encode("idna")
     except UnicodeError:
-        raise Invalid(f"Invalid address '{text}': '{host}' is no name of a host") from None
+        raise Invalid(f"Invalid address '{text}': '{host}' is not a valid host name") from None
     return host, int(port)
 
 
@@ -237,7 +255,7 @@ def _is_v6(text: str) -> bool:
 
 
 def bind(host: str, port: int) -> socket.socket:
-    """A listening TCP socket; without a host, or with `::`, on all addresses of both families. OSError."""
+    """Create a listening TCP socket. An empty host or `::` binds to all IPv4 and IPv6 addresses."""
     everywhere = host in ("", "::")
     if everywhere and not socket.has_dualstack_ipv6():
         host, everywhere = "0.0.0.0", False
@@ -257,15 +275,19 @@ def bind(host: str, port: int) -> socket.socket:
 
 
 def make_context(pair: KeyPair, authority: str | None = None) -> SSL.Context:
-    """The context of servers that show `pair`: TLS 1.2 or later, a client certificate asked for but not required.
+    """Create a TLS server context that requires TLS 1.2 or later and requests an optional client certificate.
 
-    `authority` (PEM) is the CA of PKI mode, which clients are told so that they choose a certificate of it. NodeError
-    for a pair that OpenSSL does not take."""
+    Args:
+        authority: PEM CA certificate in PKI mode, advertised so that clients choose a matching certificate.
+
+    Raises:
+        NodeError: OpenSSL rejects the key pair.
+    """
     context = SSL.Context(SSL.TLS_SERVER_METHOD)
     context.set_min_proto_version(SSL.TLS1_2_VERSION)
     context.set_cipher_list(_CIPHERS)
     context.set_options(SSL.OP_NO_TICKET | SSL.OP_NO_RENEGOTIATION | SSL.OP_CIPHER_SERVER_PREFERENCE)
-    # A resumed session would carry a client's certificate past a change of the trust store's server key.
+    # A resumed session would keep a client authenticated across a change of the server key.
     context.set_session_cache_mode(SSL.SESS_CACHE_OFF)
     first, *others = x509.load_pem_x509_certificates(pair.certificate.encode())
     try:
@@ -273,8 +295,8 @@ def make_context(pair: KeyPair, authority: str | None = None) -> SSL.Context:
     except SSL.Error as error:
         reason = error.args[0][0][2]
         raise NodeError(
-            f"The pair in server.crt and server.key, or cluster.crt and cluster.key, cannot be used: {reason}. "
-            "Put a better one in its place"
+            "The key pair in server.crt and server.key, or cluster.crt and cluster.key, cannot be used: "
+            f"{reason}. Replace it with a valid one"
         ) from None
     for certificate in others:
         context.add_extra_chain_cert(certificate)
@@ -288,15 +310,16 @@ def make_context(pair: KeyPair, authority: str | None = None) -> SSL.Context:
 
 
 def _choose(_connection: SSL.Connection, offered: Sequence[bytes]) -> bytes:
-    """The first protocol that we speak; a client that offers only others goes on without ALPN, as HTTP/1.1."""
+    """ALPN callback that prefers Raft over HTTP/1.1. If neither is offered, continue without ALPN as HTTP/1.1."""
     for protocol in (RAFT, HTTP):
         if protocol in offered:
             return protocol
-    return SSL.NO_OVERLAPPING_PROTOCOLS  # type: ignore[return-value]  # pyOpenSSL takes it, but does not say so.
+    # Accepted by pyOpenSSL but missing from its types.
+    return SSL.NO_OVERLAPPING_PROTOCOLS  # type: ignore[return-value]
 
 
 def is_signed(certificate: bytes, authority: str) -> bool:
-    """Whether a certificate (DER), which may be anything, was issued by the CA (PEM)."""
+    """Return whether an untrusted DER certificate was issued directly by the PEM CA certificate `authority`."""
     try:
         x509.load_der_x509_certificate(certificate).verify_directly_issued_by(
             x509.load_pem_x509_certificate(authority.encode())

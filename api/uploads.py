@@ -1,6 +1,4 @@
-"""Images as clients send them: one file, or two as multipart, streamed to where they are kept.
-
-Owns the X-LXD-* headers (spec/images.md 3); refuses to judge what has arrived."""
+"""Receive image uploads, as a single file or as multipart, and parse their X-LXD-* headers."""
 
 import urllib.parse
 from collections.abc import AsyncIterator
@@ -12,16 +10,18 @@ from lxdnode.node.images.images import Upload
 
 
 async def receive(call: Call, chunks: AsyncIterator[bytes], incoming: Incoming) -> Upload:
-    """Takes a body into `incoming`; returns what its headers ask of the image.
+    """Stream an uploaded image into `incoming`, and return the image options from the request's headers.
 
-    Invalid with LXD's words when it is multipart, but not `metadata` and then `rootfs`."""
+    Raises:
+        Invalid: A multipart body does not consist of `metadata` followed by `rootfs`.
+    """
     kind = call.headers.get("content-type", "")
     filename = await bodies.receive(kind, chunks, incoming.write)
     return wanted(call, call.headers.get("x-lxd-filename", "") if filename is None else filename)
 
 
 def wanted(call: Call, filename: str) -> Upload:
-    """What the X-LXD-* headers ask. Clients write `true` where LXD's own server reads a number: both are taken."""
+    """Parse the X-LXD-* headers of an image upload. X-LXD-public may be `true`, as clients send it, or `1`."""
     pairs = urllib.parse.parse_qsl(call.headers.get("x-lxd-properties", ""), keep_blank_values=True)
     return Upload(
         filename=filename,

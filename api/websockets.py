@@ -1,7 +1,4 @@
-"""Websockets as handlers see them: binary and text messages with backpressure both ways.
-
-Owns how Quart's websockets end: nothing that was sent before the end is lost. Refuses to know what the messages mean
-(`node/wire/sockets.py` copies them)."""
+"""Server-side websockets for route handlers, with backpressure and no loss of messages sent before a close."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -16,17 +13,19 @@ from lxdnode.api.request import Body, headers_of
 from lxdnode.node.members.callers import Caller
 
 _ABNORMAL = 1006
-"""The code of a connection that broke (RFC 6455 7.4.1)."""
+"""Websocket close code for a connection lost without a close frame (RFC 6455, 7.4.1)."""
 
 
 PART = 64 * 2**10
-"""Bytes of a message after which what has come is handed on, whether its end has come or not."""
+"""Size in bytes at which an incomplete websocket message is delivered as a separate part."""
 _WHOLE = "lxdnode.whole"
 
 
 class Pieces:
-    """What wsproto makes of a client's frames, with long messages in parts: a client that never ends one must not fill
-    the memory. Most sockets are streams of bytes, to which messages mean nothing; `scope` says which are not."""
+    """Wrapper for a wsproto connection that splits long messages, so that an endless one cannot exhaust memory.
+
+    Most websockets carry byte streams without message boundaries. A flag in `scope` disables splitting for the others.
+    """
 
     def __init__(self, connection: Connection, scope: Mapping[str, Any]) -> None:
         self.receive_data, self.send = connection.receive_data, connection.send
@@ -37,11 +36,11 @@ class Pieces:
 
     @property
     def state(self) -> ConnectionState:
-        """Whether it is open, or how it is being closed."""
+        """The websocket's connection state, such as open or closing."""
         return self._connection.state
 
     def events(self) -> Iterator[Event]:
-        """What has come."""
+        """Yield the received websocket events, splitting long messages unless that is disabled."""
         for event in self._connection.events():
             found = self._cut(event) if isinstance(event, Message) and not self._scope.get(_WHOLE) else event
             if found is not None:
@@ -50,7 +49,7 @@ class Pieces:
     def _cut(self, event: Message[Any]) -> Event | None:
         self._length += len(event.data)
         if event.message_finished:
-            is_over = self._is_cut and not self._length  # An empty message would be the end of its stream.
+            is_over = self._is_cut and not self._length  # An empty message would signal end of stream.
             self._length, self._is_cut = 0, False
             return None if is_over else event
         if self._length < PART:
@@ -60,8 +59,10 @@ class Pieces:
 
 
 class WebsocketConnection(TrioASGIWebsocketConnection):
-    """Quart's, but the end of the client closes the queue of messages instead of cancelling the handler: what was
-    sent before the end is not lost."""
+    """Quart websocket connection that closes the message queue on disconnect instead of cancelling the handler.
+
+    The handler can therefore still read the messages that were sent before the close.
+    """
 
     async def __call__(self, receive: Any, send: Any) -> None:
         scope = cast(dict[str, Any], self.scope)
@@ -83,7 +84,7 @@ class WebsocketConnection(TrioASGIWebsocketConnection):
 
 
 class Socket:
-    """One websocket. Reading raises trio.EndOfChannel after the client's last message."""
+    """A server-side websocket as seen by a route handler."""
 
     def __init__(self, websocket: Any) -> None:
         self._websocket = websocket
@@ -91,36 +92,47 @@ class Socket:
         self.accepted = False
 
     def need(self, caller: Caller) -> None:
-        """The connection ends when a caller is trusted no more, whoever its client is."""
+        """Close this websocket when `caller` is no longer trusted, even if its client is someone else."""
         self._websocket.scope["state"]["connection"].need(caller)
 
     async def accept(self, *, whole: bool = False) -> None:
-        """Answers 101. Before it, a handler may still answer with an error. `whole`: each message means something, and
-        comes as one; else long ones come in parts."""
+        """Accept the websocket upgrade with status 101. Until then, the handler may still return an error.
+
+        Args:
+            whole: Preserve message boundaries. By default, long messages are split.
+        """
         self._websocket.scope[_WHOLE] = whole
         await self._websocket.accept()
         self.accepted = True
 
     async def receive(self) -> str | bytes:
-        """The next message: text or bytes. trio.EndOfChannel when the client has closed."""
+        """Return the next text or binary websocket message.
+
+        Raises:
+            trio.EndOfChannel: The client has closed the websocket.
+        """
         return cast(str | bytes, await self._websocket.receive())
 
     async def send(self, message: str | bytes) -> None:
-        """Sends a message. trio.BrokenResourceError when the client has gone."""
+        """Send a text or binary websocket message.
+
+        Raises:
+            trio.BrokenResourceError: The client has disconnected.
+        """
         if self._gone.is_set():
             raise trio.BrokenResourceError("the websocket was closed by the client")
         await self._websocket.send(message)
 
     @property
     def is_broken(self) -> bool:
-        """Whether the connection ended without the client's goodbye: it died, or its network did."""
+        """Whether the connection was lost without a close frame from the client."""
         return bool(self._websocket.scope.get("lxdnode.code") == _ABNORMAL)
 
     async def wait_gone(self) -> None:
-        """Returns when the client has closed, or its connection broke."""
+        """Wait until the client closes the websocket or the connection is lost."""
         await self._gone.wait()
 
     async def close(self, code: int = 1000, reason: str = "") -> None:
-        """Closes with a code; nothing happens when the client was first."""
+        """Close the websocket with a status code, unless the client has already closed it."""
         if not self._gone.is_set():
             await self._websocket.close(code, reason)

@@ -1,1 +1,1 @@
-"""drivers: this host; it knows no cluster and no HTTP."""
+"""Host drivers for LXC, networks, storage and images, independent of the cluster and the HTTP API."""

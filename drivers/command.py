@@ -1,8 +1,9 @@
-"""Runs a tool of the host from trio.
+"""Run external commands from trio, without a shell.
 
-Owns what a failed tool means (DriverError with the tool's own words) and how one ends, also one that outlives a daemon
-which was killed: it goes on writing into what the next one finishes or takes back. Refuses shells and joined command
-lines. A tool that works on files of a container or an image runs in `jail.py`."""
+A failure raises `DriverError` with the command's stderr. Commands left over from a killed daemon are killed by the next
+daemon, because they would keep writing to data that it is recovering. Commands that process container or image files
+must run in the sandbox.
+"""
 
 import math
 import os
@@ -25,14 +26,14 @@ from lxdnode.drivers.runtime.process import Process, pids, start_time, words
 
 T = TypeVar("T")
 _PATIENCE = 10.0
-"""Seconds that something may be in use still."""
+"""Seconds to keep retrying while a resource is busy."""
 _WORDS = 2000
-"""Most characters of a tool's own words in an error: some print a page of usage."""
+"""Maximum characters of stderr in an error message. Some commands print a full usage page."""
 _FULL = re.compile("No space left on device|Disk quota exceeded")
 _MARK = "LXD_NODE_WAITS"
-"""In the environment of a tool: pid and start time of the daemon that waits for it."""
+"""Environment variable that holds the PID and start time of the daemon that started a command."""
 _END_LIMIT = 5000
-"""Milliseconds in which an orphan that was killed has ended: it may be in the middle of a long call of the kernel."""
+"""Milliseconds to wait for a killed orphan to exit. It may be in a long system call."""
 
 
 async def run(
@@ -46,12 +47,19 @@ async def run(
     name: str = "",
     allowed: Collection[int] = (0,),
 ) -> bytes:
-    """Runs `argv` to its end and returns its standard output.
+    """Run a command to completion and return its stdout.
 
-    `stdin`: the bytes that it reads, or a file descriptor. `stdout`: a file descriptor that takes its output (then
-    b"" is returned). `is_service`: what it starts lives on when this daemon dies; a tool is ended by the next one
-    (`end_orphans`). `name`: what errors call it, its first words if nothing is given. DriverError when it is missing,
-    ends with a status that is not `allowed`, or takes more than `timeout` seconds (it is killed)."""
+    Args:
+        stdin: Input bytes, or a file descriptor to read from.
+        stdout: File descriptor that receives the output. If given, b"" is returned.
+        timeout: Seconds after which the command is killed.
+        is_service: Let the started processes outlive this daemon. Otherwise the next daemon kills them as orphans.
+        name: Name used in error messages. Defaults to the first arguments.
+        allowed: Exit codes that count as success.
+
+    Raises:
+        DriverError: The command is not installed, failed or timed out.
+    """
     environment = os.environ if env is None else env
     name = name or " ".join(str(word) for word in argv[:4])
     require(argv[0])
@@ -69,22 +77,26 @@ async def run(
                 deliver_cancel=_kill,
             )
     except trio.TooSlowError:
-        raise DriverError(f"{name} took more than {timeout:g} seconds and was ended") from None
+        raise DriverError(f"{name} took more than {timeout:g} seconds and was killed") from None
     if done.returncode not in allowed:
         raise DriverError(f"{name} failed: {_reason(done.stderr) or f'status {done.returncode}'}")
     return done.stdout or b""
 
 
 async def run_to_end(*argv: str | Path, name: str = "") -> bytes:
-    """As `run`, for a tool that destroys what it works on when it is killed: nobody who loses patience ends it, nor
-    does the daemon after this one."""
+    """Run a command that must not be interrupted, because killing it would corrupt data.
+
+    The command is shielded from cancellation, and the next daemon does not kill it as an orphan.
+    """
     with trio.fail_after(math.inf, shield=True):
         return await run(*argv, name=name, is_service=True)
 
 
 async def patiently(work: Callable[[], Awaitable[T]], busy: re.Pattern[str], seconds: float = _PATIENCE) -> T:
-    """Does `work` again while its DriverError has words of `busy`, for some seconds: the kernel takes the mounts of a
-    container down after its end, and udev looks into what is new."""
+    """Retry `work` for up to `seconds` while it raises a `DriverError` that matches `busy`.
+
+    Devices stay busy briefly while the kernel unmounts a stopped container's file systems or udev probes a new device.
+    """
     deadline = trio.current_time() + seconds
     while True:
         try:
@@ -96,7 +108,7 @@ async def patiently(work: Callable[[], Awaitable[T]], busy: re.Pattern[str], sec
 
 
 def require(tool: str | Path) -> None:
-    """DriverError unless this host has a tool."""
+    """Raise `DriverError` if a command is not installed on this host."""
     if shutil.which(tool) is None:
         raise DriverError(f"{tool} is not installed on this host")
 
@@ -111,11 +123,19 @@ async def running(
     allowed: Collection[int] = (0,),
     pass_fds: Sequence[int] = (),
 ) -> AsyncIterator[trio.Process]:
-    """A tool that must end with an `allowed` status after the block, which moves its input and output; it is killed
-    when the block fails. `name`: what errors call the work. DriverError with the tool's words.
+    """Run a command while the `async with` block streams its input and output.
 
-    Without `stdin` it reads nothing, and without `stdout` its output counts among its words. Rejected: /dev/null,
-    whose mode a tool in a jail could change."""
+    The command is killed if the block raises. /dev/null is never passed, because a sandboxed command could change its
+    mode.
+
+    Args:
+        name: Name used in error messages.
+        stdin: Input descriptor. By default the input is empty.
+        stdout: Output descriptor. By default the output is captured together with stderr.
+
+    Raises:
+        DriverError: The command exited with a code that is not in `allowed`.
+    """
     require(argv[0])
     with Complaints() as complaints:
         process = await trio.lowlevel.open_process(
@@ -149,21 +169,23 @@ async def _end(process: trio.Process) -> None:
 
 
 async def _kill(process: trio.Process) -> None:
-    """Ends a tool with all that it has started: each has a session of its own."""
-    with suppress(ProcessLookupError):  # It has just ended.
+    """Kill a command and all its children. Each command runs in its own session."""
+    with suppress(ProcessLookupError):  # Already exited.
         os.killpg(process.pid, signal.SIGKILL)
 
 
 def _reason(stderr: bytes | None) -> str:
-    """What a tool said, or its end when that is long: the reason comes last. Of a full disk it says much, and no word
-    is needed but one."""
+    """Extract an error message from stderr.
+
+    Long output is cut to its end, where the cause usually is. Disk-full errors are reduced to one line.
+    """
     text = (stderr or b"").decode(errors="replace").strip()
     full = _FULL.search(text)
-    return f"{full[0]}: make room there" if full else text[-_WORDS:]
+    return f"{full[0]}: free up disk space" if full else text[-_WORDS:]
 
 
 def marked(environment: Mapping[str, str]) -> dict[str, str]:
-    """The environment for a tool that is of no use without this daemon."""
+    """Return `environment` plus the marker that lets the next daemon kill the command as an orphan."""
     return {**environment, _MARK: _own_mark()}
 
 
@@ -173,11 +195,11 @@ def _own_mark() -> str:
 
 
 def end_orphans() -> None:
-    """Kills the tools of daemons of this host that have ended, with all that these have started, and waits for their
-    end. Blocks for some milliseconds.
+    """Kill commands left over from dead daemons on this host, including their children, and wait for them to exit.
 
-    One of another pid namespace is left alone, as its daemon may be alive in a container; but not what a tool of ours
-    has there (jail.py)."""
+    Blocks for a few milliseconds. Commands in other PID namespaces are skipped, because their daemon may be running in
+    a container. Sandboxed children of an orphan are still killed.
+    """
     orphans = list(_orphans())
     started = _of_groups({process.pid for process in orphans})
     ending = [process for process in (*orphans, *started) if process.signal(signal.SIGKILL)]
@@ -193,14 +215,14 @@ def _orphans() -> Iterator[Process]:
             waits = _daemon_of(pid)
             if waits is not None and Process.find(*waits) is None:
                 process = Process.open(pid)
-                if process is not None and _daemon_of(pid) == waits:  # The number is still that process's.
+                if process is not None and _daemon_of(pid) == waits:  # The PID has not been reused.
                     yield process
         except (OSError, ValueError):
-            continue  # It has just ended, or the mark is none of ours.
+            continue  # The process just exited, or the marker is not ours.
 
 
 def _of_groups(groups: Collection[int]) -> list[Process]:
-    """The processes of groups, which each tool has for itself."""
+    """Return the processes in the given process groups. Each command has its own group."""
     found = []
     for pid in pids():
         with suppress(ProcessLookupError):
@@ -210,7 +232,11 @@ def _of_groups(groups: Collection[int]) -> list[Process]:
 
 
 def _daemon_of(pid: int) -> tuple[int, int] | None:
-    """The daemon that waits for a process, if one does. OSError."""
+    """Return the PID and start time of the daemon that started a process, or None if it has no marker.
+
+    Raises:
+        OSError: The environment of the process cannot be read.
+    """
     for line in words(pid, "environ"):
         name, _, value = line.partition(b"=")
         if name == _MARK.encode():

@@ -1,7 +1,8 @@
-"""What a tool writes to its standard error.
+"""Capture a subprocess's stderr in bounded memory.
 
-Owns that this takes little memory: an archive or another server can have a tool talk without end. Rejected: a file of
-limited size, since tar fails when it cannot write a warning."""
+A malicious archive or remote server can make a command print without limit. A size-limited file would not work, because
+tar fails when it cannot write a warning.
+"""
 
 import os
 from contextlib import suppress
@@ -10,19 +11,19 @@ from typing import Self
 import trio
 
 _KEPT = 64 << 10
-"""Bytes of the beginning, and as many of the end."""
+"""Bytes kept from the start of the output, and again from its end."""
 _PIPE = 1 << 20
-"""Most bytes that a pipe holds."""
+"""Maximum capacity of a pipe in bytes."""
 
 
 class Complaints:
-    """Listens during a block to the tool that is given `descriptor`."""
+    """Context manager that captures what a subprocess writes to the pipe `descriptor`."""
 
     def __enter__(self) -> Self:
         self._reading, self.descriptor = os.pipe()
         os.set_blocking(self._reading, False)
         self._kept, self._scope = bytearray(), trio.CancelScope()
-        trio.lowlevel.spawn_system_task(self._listen)  # No nursery: the block may be in a generator.
+        trio.lowlevel.spawn_system_task(self._listen)  # No nursery, because the `with` block may be in a generator.
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -32,7 +33,7 @@ class Complaints:
         os.close(self.descriptor)
 
     def heard(self) -> bytes:
-        """What it has written so far, without the middle if that is much."""
+        """Return the output captured so far. The middle of long output is dropped."""
         with suppress(BlockingIOError):
             self._kept += os.read(self._reading, _PIPE)
         del self._kept[_KEPT:-_KEPT]
@@ -40,6 +41,6 @@ class Complaints:
 
     async def _listen(self) -> None:
         with self._scope:
-            while not self._scope.cancel_called:  # The number of the descriptor may be another file's by then.
+            while not self._scope.cancel_called:  # After cancellation, the descriptor number may have been reused.
                 self.heard()
                 await trio.lowlevel.wait_readable(self._reading)

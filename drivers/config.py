@@ -1,8 +1,8 @@
-"""Configuration keys: what a key is, declared once next to the code that obeys it, and the kinds of values that keys
-take: a check each, and a reader where code needs the value.
+"""Declare, parse and validate configuration keys, with LXD's error messages.
 
-Owns lookup and validation, and LXD's words for a wrong value (spec/config-keys.md 1); refuses to know which keys exist
-(each noun and device has its own `Table`). An empty value always passes and means "unset" to the code that reads it."""
+Each resource and device type declares its own `Table` of keys next to the code that uses them. An empty value is always
+valid and means "unset".
+"""
 
 import ipaddress
 import re
@@ -17,7 +17,7 @@ _DIGITS = re.compile(r"(\d{1,30})(.*)", re.DOTALL)
 _INTEGER = re.compile(r"[+-]?\d{1,30}")
 _INT64 = 1 << 63
 _MOST_CPU_PARTS = 1024
-"""Of a list of processors. A backup may bring one, and the loop reads it at each start of any container."""
+"""Maximum entries in a CPU list. It may come from an untrusted backup and is parsed at every container start."""
 _PREFIXES = "kMGTPE"
 _BYTES = (
     {"": 1, "B": 1, " bytes": 1}
@@ -32,17 +32,21 @@ _BITS = (
 
 
 def is_true(value: str | None) -> bool:
-    """Whether a boolean key is on; unset is off."""
+    """Return whether a boolean configuration value is true. An unset value is not."""
     return (value or "").lower() in _TRUE
 
 
 def is_false(value: str | None) -> bool:
-    """Whether a boolean key was explicitly turned off; unset is not."""
+    """Return whether a boolean configuration value is explicitly false. An unset value is not."""
     return (value or "").lower() in _FALSE
 
 
 def parse_integer(value: str) -> int:
-    """A signed 64-bit integer in base 10; "" is 0. ValueError with LXD's words."""
+    """Parse a signed 64-bit decimal integer. An empty string is 0.
+
+    Raises:
+        ValueError: The value is malformed or out of range.
+    """
     if value == "":
         return 0
     if not _INTEGER.fullmatch(value) or not -_INT64 <= int(value) < _INT64:
@@ -51,12 +55,12 @@ def parse_integer(value: str) -> int:
 
 
 def parse_size(value: str) -> int:
-    """Bytes of a size such as `10GB` (1000-multiples) or `10GiB` (1024-multiples); "" is 0."""
+    """Parse a size such as `10GB` (decimal) or `10GiB` (binary) into bytes. An empty string is 0."""
     return _parse_scaled(value, _BYTES, lambda suffix: f"Invalid value: {value}")
 
 
 def show_size(count: int) -> str:
-    """Bytes for people, as LXD writes them: `512B`, `1.20GB` (1000-multiples)."""
+    """Format a byte count with decimal units, as LXD does: `512B`, `1.20GB`."""
     if count < 1000:
         return f"{count}B"
     value, units = count / 1000, iter(("kB", "MB", "GB", "TB", "PB", "EB"))
@@ -67,7 +71,7 @@ def show_size(count: int) -> str:
 
 
 def parse_bits(value: str) -> int:
-    """Bits per second of a rate such as `10Mbit` or `10Mibit`; "" is 0."""
+    """Parse a rate such as `10Mbit` or `10Mibit` into bits per second. An empty string is 0."""
     return _parse_scaled(value, _BITS, lambda suffix: f"Unsupported suffix: {suffix}")
 
 
@@ -87,22 +91,22 @@ def _parse_scaled(value: str, units: dict[str, int], unsupported: Callable[[str]
 
 
 def anything(value: str) -> None:
-    """Every text."""
+    """Accept any string as a configuration value."""
 
 
 def boolean(value: str) -> None:
-    """true, false, yes, no, 1, 0, on, off in any case."""
+    """Validate a boolean: true, false, yes, no, 1, 0, on or off, in any case."""
     if value and value.lower() not in _TRUE | _FALSE:
         raise ValueError(f"Invalid value for a boolean: {value}")
 
 
 def integer(value: str) -> None:
-    """A signed 64-bit integer."""
+    """Validate a signed 64-bit integer."""
     parse_integer(value)
 
 
 def uint32(value: str) -> None:
-    """An integer of 0 to 4294967295."""
+    """Validate an integer from 0 to 4294967295."""
     if value and (not value.isascii() or not value.isdigit()):
         raise ValueError(f"Invalid value for uint32: {value}: invalid syntax")
     if value and (len(value) > 10 or int(value) >= 1 << 32):
@@ -110,7 +114,7 @@ def uint32(value: str) -> None:
 
 
 def priority(value: str) -> None:
-    """An integer of 0 to 10."""
+    """Validate a priority from 0 to 10."""
     if value == "":
         return
     if not 0 <= parse_integer(value) <= 10:
@@ -118,17 +122,17 @@ def priority(value: str) -> None:
 
 
 def size(value: str) -> None:
-    """Bytes, see `parse_size`."""
+    """Validate a byte size such as `10GB`."""
     parse_size(value)
 
 
 def bits(value: str) -> None:
-    """Bits per second, see `parse_bits`."""
+    """Validate a bit rate such as `10Mbit`."""
     parse_bits(value)
 
 
 def memory(value: str) -> None:
-    """A size, or a whole percentage of the host's memory."""
+    """Validate a memory limit: a byte size or an integer percentage of the host's memory."""
     if value.endswith("%"):
         parse_integer(value[:-1])
     else:
@@ -136,9 +140,9 @@ def memory(value: str) -> None:
 
 
 def cpus(value: str) -> None:
-    """A number of CPUs, or a list of them: `2`, `0-3`, `0,2`, `1-1`."""
+    """Validate a CPU count or CPU list, such as `2`, `0-3`, `0,2` or `1-1`."""
     if value.count(",") >= _MOST_CPU_PARTS:
-        raise ValueError(f"A CPU limit lists at most {_MOST_CPU_PARTS} processors or ranges: use ranges, such as 0-3")
+        raise ValueError(f"A CPU limit can list at most {_MOST_CPU_PARTS} CPUs or ranges. Use ranges such as 0-3")
     if value and not all(map(_is_cpus, value.split(","))):
         raise ValueError(f"Invalid CPU limit syntax: {value}")
 
@@ -149,7 +153,7 @@ def _is_cpus(part: str) -> bool:
 
 
 def one_of(*choices: str) -> Check:
-    """A check for a closed list of words, case-sensitive."""
+    """Return a validator that accepts only the given choices (case-sensitive)."""
 
     def check(value: str) -> None:
         if value and value not in choices:
@@ -159,13 +163,13 @@ def one_of(*choices: str) -> Check:
 
 
 def port(value: str) -> None:
-    """A port of 1 to 65535."""
+    """Validate a port number from 1 to 65535."""
     if value and not (value.isascii() and value.isdigit() and len(value) < 10 and 1 <= int(value) <= 65535):
         raise ValueError(f"Invalid port number: {value}")
 
 
 def interface_name(value: str) -> None:
-    """The name of a network interface (spec/networks.md 2, "Names")."""
+    """Validate a network interface name."""
     if len(value) < 2:
         raise ValueError("Interface name is too short (minimum 2 characters)")
     if len(value) > 15:
@@ -175,13 +179,13 @@ def interface_name(value: str) -> None:
 
 
 def mac_address(value: str) -> None:
-    """Six bytes as `00:16:3e:01:02:03`."""
+    """Validate a MAC address such as `00:16:3e:01:02:03`."""
     if value and not re.fullmatch(r"[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){5}", value):
         raise ValueError("Invalid MAC address, must be 6 bytes of hex separated by colons")
 
 
 def between(name: str, least: int, most: int) -> Check:
-    """A check for a number whose `name` (`MTU`) LXD's words have."""
+    """Return a validator for an integer range. `name`, such as "MTU", appears in its error messages."""
 
     def check(value: str) -> None:
         if value and not re.fullmatch("[0-9]{1,9}", value):
@@ -193,7 +197,10 @@ def between(name: str, least: int, most: int) -> Check:
 
 
 def address(value: str) -> None:
-    """An IPv4 or IPv6 address, without a zone (`%eth0`): Python takes any text for one, line breaks included."""
+    """Validate an IPv4 or IPv6 address.
+
+    Zone IDs (`%eth0`) are rejected, because Python accepts any text in them, including newlines.
+    """
     if not value:
         return
     try:
@@ -205,7 +212,7 @@ def address(value: str) -> None:
 
 
 def host_address(version: int) -> Check:
-    """A check for an address of a host in CIDR form (`10.0.0.1/24`), not the network's own address."""
+    """Return a validator for a host address in CIDR notation (`10.0.0.1/24`). It rejects the network address."""
 
     def check(value: str) -> None:
         parsed = _parse_cidr(value, version, "address") if value else None
@@ -216,7 +223,7 @@ def host_address(version: int) -> Check:
 
 
 def network_address(version: int) -> Check:
-    """A check for the address of a network in CIDR form (`10.0.0.0/8`)."""
+    """Return a validator for a network address in CIDR notation (`10.0.0.0/8`)."""
 
     def check(value: str) -> None:
         parsed = _parse_cidr(value, version, "network") if value else None
@@ -237,7 +244,7 @@ def _parse_cidr(value: str, version: int, what: str) -> ipaddress.IPv4Interface 
 
 
 def or_words(check: Check, *words: str) -> Check:
-    """A check that also takes the given words (`none`, `auto`)."""
+    """Extend a validator to also accept keywords such as `none` or `auto`."""
 
     def either(value: str) -> None:
         if value not in words:
@@ -247,21 +254,24 @@ def or_words(check: Check, *words: str) -> Check:
 
 
 class InvalidKey(ValueError):
-    """A key that does not exist, or a value that its key refuses; the text has LXD's words."""
+    """A configuration key is unknown or has an invalid value."""
 
 
 def filled(config: Mapping[str, str]) -> dict[str, str]:
-    """A configuration without its empty values, which are none: clients unset a key by them."""
+    """Return a configuration without its empty values, which clients send to unset a key."""
     return {name: value for name, value in config.items() if value}
 
 
 @dataclass(frozen=True)
 class Key:
-    """One configuration key.
+    """Declaration of a configuration key.
 
-    `name` ends in `.*` for a family (`user.*`) and may hold one inner `*` (`volatile.*.hwaddr`). `live`: a change
-    acts on what runs, without a restart. `member`: each member of a cluster has its own value. `extension`: the
-    API extension that brought it."""
+    Attributes:
+        name: Key name. It may contain one wildcard, as in `user.*` or `volatile.*.hwaddr`.
+        live: Whether a change takes effect without a restart.
+        member: Whether the value is specific to each cluster member.
+        extension: API extension that introduced the key.
+    """
 
     name: str
     kind: Check = anything
@@ -272,7 +282,7 @@ class Key:
     doc: str = ""
 
     def matches(self, name: str) -> bool:
-        """Whether this declaration is the one for the key `name`."""
+        """Return whether the key `name` matches this declaration, including wildcards."""
         if "*" not in self.name:
             return self.name == name
         head, tail = self.name.split("*", 1)
@@ -280,7 +290,10 @@ class Key:
 
 
 class Table:
-    """The keys that one kind of object takes, e.g. `Table("Unknown configuration key: {key}", [Key(...), ...])`."""
+    """The configuration keys that one object type accepts.
+
+    Example: `Table("Unknown configuration key: {key}", [Key(...), ...])`.
+    """
 
     def __init__(self, unknown: str, keys: Iterable[Key]) -> None:
         self._unknown = unknown
@@ -292,17 +305,21 @@ class Table:
         return iter(self._keys)
 
     def find(self, name: str) -> Key | None:
-        """The declaration of a key, or None for one that does not exist."""
+        """Return the declaration of a key, or None if the key is unknown."""
         if name in self._exact:
             return self._exact[name]
         return next((key for key in self._families if key.matches(name)), None)
 
     def known(self, config: Mapping[str, str]) -> dict[str, str]:
-        """The part of a configuration whose keys exist here."""
+        """Return a configuration without its unknown keys."""
         return {name: value for name, value in config.items() if self.find(name) is not None}
 
     def check(self, name: str, value: str) -> None:
-        """Refuses an unknown key and a value of the wrong kind. InvalidKey with LXD's words."""
+        """Validate one configuration key and its value.
+
+        Raises:
+            InvalidKey: The key is unknown or the value is invalid.
+        """
         key = self.find(name)
         if key is None:
             raise InvalidKey(self._unknown.format(key=name))
@@ -312,15 +329,15 @@ class Table:
             raise InvalidKey(str(error)) from None
 
     def validate(self, config: Mapping[str, str]) -> None:
-        """Checks each key and value in the order of the keys' names, so that the first error is always the same."""
+        """Validate all keys of a configuration, in sorted order so that the first error is deterministic."""
         for name in sorted(config):
             self.check(name, config[name])
 
     def member_keys(self, config: Mapping[str, str]) -> dict[str, str]:
-        """The part of a configuration that each member has for itself."""
+        """Return the member-specific keys of a configuration."""
         return {name: value for name, value in config.items() if (key := self.find(name)) and key.member}
 
     def value(self, config: Mapping[str, str], name: str) -> str:
-        """The value of a key, or its default."""
+        """Return the value of a configuration key, or its default if it is unset."""
         key = self.find(name)
         return config.get(name) or (key.default if key else "")

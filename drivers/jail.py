@@ -1,9 +1,9 @@
-"""Runs a tool on files that somebody else has made: those of containers, images, backups and other servers.
+"""Run external commands on untrusted files in a bubblewrap sandbox.
 
-Owns the walls around it. A tool sees the programs of this host and the trees that it is given, under names of its own;
-whatever link, `..` or swapped directory it meets there leads to nothing else. It opens no device, reaches no network
-and has no rights but over files. Refuses to know tools and their options. A single file needs no tool:
-`runtime/files.py`."""
+Use this for files from containers, images, backups and other servers. The command sees only the host's programs and the
+directories that it is given, so symlinks, `..` and swapped directories cannot lead elsewhere. It has no device or
+network access, and only file-related privileges. For a single file, use `Root` instead.
+"""
 
 import ctypes
 import errno
@@ -23,27 +23,27 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.host import apparmor
 
 Trees = Mapping[str, Path]
-"""Directories, or files, by the names that a tool has for them (`/source`). None may be a link itself."""
+"""Maps paths inside the sandbox, such as `/source`, to host files or directories, which must not be symlinks."""
 PATH = "/usr/bin"
-"""Where a tool finds others."""
+"""PATH inside the sandbox."""
 _ENVIRONMENT = {"PATH": PATH, "XZ_DEFAULTS": "--memlimit-decompress=256MiB"}
-"""A file of xz or lzma says itself how much memory its reader takes: up to 4 GiB. The highest level takes 65 MiB."""
+"""An xz or lzma file can demand up to 4 GiB for decompression. The highest preset needs 65 MiB."""
 _MEMORY = max(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 4, 1 << 30)
-"""Bytes for each process. tar keeps a name in memory however long it is, and rsync all names that it is sent."""
+"""Memory limit in bytes per process. tar buffers names of any length, and rsync keeps all names that it receives."""
 _RIGHTS = ("CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "MKNOD", "SETFCAP", "SYS_ADMIN")
-"""SYS_ADMIN is for attributes `trusted.*` alone, which a Docker in a container keeps: what else it allows is denied."""
+"""CAP_SYS_ADMIN is only for the `trusted.*` xattrs of nested Docker. seccomp blocks its other uses."""
 _PROC = (
-    # Programs go by /proc/self/fd; in a process namespace of its own /proc shows them alone, and no other's root. Who
-    # could write it would set the host's core_pattern.
+    # Commands need /proc/self/fd. In a private PID namespace, /proc exposes no other process's root. It is read-only so
+    # that the host's core_pattern cannot be set.
     *("--proc", "/proc", "--remount-ro", "/proc"),
-    # That process is bubblewrap's. Its `exe` and `map_files` lead to programs and libraries by the host's own mounts.
+    # Hide bubblewrap's process: its `exe` and `map_files` lead to files on the host's own mounts.
     *("--tmpfs", "/proc/1", "--remount-ro", "/proc/1"),
 )
 _EMPTY_PROC = (
     *("--size", "4096", "--tmpfs", "/proc"),
     *(word for descriptor in range(3, 10) for word in ("--dir", f"/proc/self/fd/{descriptor}")),
 )
-"""The C library does `lchmod` by these names. Here that succeeds, and changes nothing."""
+"""A fake /proc. libc implements `lchmod` through these paths, so that call succeeds without effect."""
 _WALLS = (
     *("bwrap", "--unshare-pid", "--unshare-ipc", "--cap-drop", "ALL"),
     *(word for right in _RIGHTS for word in ("--cap-add", f"CAP_{right}")),
@@ -57,15 +57,16 @@ _DENIED = """
     bind connect sendto sendmsg sendmmsg
 """.split()
 _NEWER = range(467, 512)
-"""The calls from Linux 6.15 on, which libseccomp may not know by name: the first one makes a writable copy of a mount.
-A tool is told that the kernel lacks them."""
+"""System calls from Linux 6.15 on, which libseccomp may not know by name. They fail with ENOSYS. The first can create a
+writable copy of a mount.
+"""
 _CLONE, _CLONE_RANGE = 0x40049409, 0x4020940D
 _IOCTLS = (_CLONE, _CLONE_RANGE, termios.FIONREAD, termios.FIONBIO)
-"""These act on one file. Others freeze, resize or shut down its whole file system."""
+"""Allowed ioctls, which affect only one file. Others can freeze, resize or shut down a file system."""
 _ALLOW, _FAIL = 0x7FFF0000, 0x00050000
 _LOAD, _IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
 _CALL_AT, _REQUEST_AT = 0, 24 if sys.byteorder == "little" else 28
-"""Where a filter finds the number of a call, and the half of its second argument that counts for `ioctl`."""
+"""Offsets in `seccomp_data` of the system call number and of the low half of ioctl's request argument."""
 
 
 async def run(
@@ -76,8 +77,18 @@ async def run(
     stdout: int | None = None,
     has_proc: bool = True,
 ) -> None:
-    """Runs `argv` to its end. It may read the trees of `reads` and change those of `writes`. `stdin`, `stdout`: file
-    descriptors. Without `has_proc` its /proc tells nothing of the host, and `lchmod` has no effect. DriverError."""
+    """Run a command in the sandbox and wait for it to exit.
+
+    Args:
+        reads: Paths to mount read-only.
+        writes: Paths to mount read-write.
+        stdin: File descriptor for input.
+        stdout: File descriptor for output.
+        has_proc: If false, /proc reveals nothing about the host and `lchmod` has no effect.
+
+    Raises:
+        DriverError: The command failed.
+    """
     name = " ".join(argv[:4])
     async with running(*argv, name=name, reads=reads, writes=writes, stdin=stdin, stdout=stdout, has_proc=has_proc):
         pass
@@ -97,12 +108,18 @@ async def running(
     denied: tuple[str, ...] = (),
     has_proc: bool = True,
 ) -> AsyncIterator[trio.Process]:
-    """As `run`, for a tool whose input or output the block moves: see `command.running`. `ioctls`: the requests that
-    it needs besides those that all may make. `denied`: more calls that fail for it."""
+    """Run a command in the sandbox while the `async with` block streams its input and output.
+
+    See `run` and `command.running` for the other arguments.
+
+    Args:
+        ioctls: Additional ioctl requests to allow.
+        denied: Additional system calls to block.
+    """
     command.require(argv[0])
     calls = _only_ioctls([*_IOCTLS, *ioctls]) + _filter(denied)
     with ExitStack() as opened:
-        # In a thread: a container can keep a directory on the way to a tree locked.
+        # Use a thread: a container can hold the lock of a directory on the path.
         built = _walls(reads or {}, writes or {}, calls, has_proc)
         walls, descriptors = await trio.to_thread.run_sync(lambda: opened.enter_context(built))
         fds = (*descriptors, *pass_fds)
@@ -114,7 +131,7 @@ async def running(
 
 @contextmanager
 def _walls(reads: Trees, writes: Trees, calls: bytes, has_proc: bool) -> Iterator[tuple[list[str], list[int]]]:
-    """The words that come before a tool's own, and the descriptors that go with them. `calls`: its filter."""
+    """Yield the bubblewrap command prefix and the descriptors that it needs. `calls` is the seccomp filter."""
     command.require(_WALLS[0])
     descriptors: list[int] = []
     # Ubuntu's profile for bwrap denies all capabilities to its children, also root's: tar could not set owners.
@@ -127,7 +144,7 @@ def _walls(reads: Trees, writes: Trees, calls: bytes, has_proc: bool) -> Iterato
                 words += [option, str(descriptors[-1]), name]
         descriptors.append(os.memfd_create("filter"))
         os.pwrite(descriptors[-1], calls, 0)
-        words += ["--remount-ro", "/"]  # It lies in the host's memory.
+        words += ["--remount-ro", "/"]  # The root is a tmpfs that uses host memory.
         yield [*words, "--seccomp", str(descriptors[-1]), "--"], descriptors
     finally:
         for descriptor in descriptors:
@@ -135,15 +152,15 @@ def _walls(reads: Trees, writes: Trees, calls: bytes, has_proc: bool) -> Iterato
 
 
 def _open(path: Path) -> int:
-    """What is bound is what was opened, whatever becomes of its name."""
+    """Open a path for bind-mounting, so that a later rename cannot change what is mounted."""
     try:
         return os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
     except OSError as error:
-        raise DriverError(f"{path} cannot be opened: {error.strerror}") from None
+        raise DriverError(f"Failed to open {path}: {error.strerror}") from None
 
 
 def _only_ioctls(requests: Sequence[int]) -> bytes:
-    """The beginning of a filter, which denies all other requests. libseccomp cannot say "none of these"."""
+    """Return a seccomp filter prefix that rejects all ioctls except `requests`. libseccomp cannot express that."""
     program = [
         (_LOAD, 0, 0, _CALL_AT),
         (_IF_EQUAL, 0, len(requests) + 2, syscalls.number("ioctl")),
@@ -156,7 +173,7 @@ def _only_ioctls(requests: Sequence[int]) -> bytes:
 
 @cache
 def _filter(denied: tuple[str, ...]) -> bytes:
-    """The filter that denies a tool what is no work on files, as the kernel takes it."""
+    """Return a compiled seccomp filter that blocks system calls unrelated to file operations, and those in `denied`."""
     library = syscalls.libseccomp
     library.seccomp_init.restype = ctypes.c_void_p
     rules = ctypes.c_void_p(library.seccomp_init(ctypes.c_uint32(_ALLOW)))
@@ -165,9 +182,9 @@ def _filter(denied: tuple[str, ...]) -> bytes:
         errors = {library.seccomp_syscall_resolve_name(name.encode()): errno.EPERM for name in (*_DENIED, *denied)}
         for number, error in (errors | dict.fromkeys(_NEWER, errno.ENOSYS)).items():
             if library.seccomp_rule_add(rules, ctypes.c_uint32(_FAIL | error), number, 0):
-                raise DriverError(f"system call {number} cannot be denied to the tools of this host")
+                raise DriverError(f"Failed to add system call {number} to the sandbox's seccomp filter")
         if library.seccomp_export_bpf(rules, file):
-            raise DriverError("the filter for the tools of this host cannot be written")
+            raise DriverError("Failed to export the sandbox's seccomp filter")
         return os.pread(file, 1 << 16, 0)
     finally:
         os.close(file)

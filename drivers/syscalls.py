@@ -1,7 +1,8 @@
-"""System call numbers of this host's architecture, for calls that the C library does not wrap.
+"""Look up system call numbers for this architecture, for calls that the C library does not wrap.
 
-libseccomp has the tables of all architectures. Calls from Linux 5.1 on (424 and above) need no lookup: they have the
-same number on every supported architecture. The spawner imports this module, so it imports as little as possible."""
+The numbers come from libseccomp. Calls from Linux 5.1 on (424 and above) need no lookup, as they are the same on every
+supported architecture. Keep imports minimal: the fork server loads this module.
+"""
 
 import ctypes
 import errno
@@ -17,5 +18,5 @@ def number(name: str) -> int:
     """
     found: int = libseccomp.seccomp_syscall_resolve_name(name.encode())
     if found < 0:
-        raise OSError(errno.ENOSYS, f"libseccomp knows no system call {name} on this architecture")
+        raise OSError(errno.ENOSYS, f"libseccomp does not know the system call {name} on this architecture")
     return found

@@ -1,6 +1,4 @@
-"""Takes back host work that did not end well.
-
-Owns the order (last in, first out) and what happens when taking back fails as well; refuses to know any step."""
+"""Roll back partly completed changes to the host when an operation fails."""
 
 import inspect
 from collections.abc import Callable
@@ -10,29 +8,30 @@ from typing import Any, Self
 import trio
 
 _STEP_LIMIT = 1800.0
-"""Seconds that one step may take: a host that hangs must not keep an operation open for ever. A step may have to
-delete millions of files, after a large copy was cancelled."""
+"""Timeout in seconds per rollback step, so that a hung host cannot keep an operation open forever. A step may have to
+delete millions of files after a cancelled copy.
+"""
 
 
 class Undo:
-    """A stack of steps that take back what was done: run when the block fails, forgotten when it succeeds.
+    """A stack of rollback steps that run in reverse order if the `async with` block fails.
 
-    async with Undo() as undo:
-        undo.add("delete the volume of c1", storage.delete, volume)   # registered first, so that ...
-        await storage.create(volume)                                  # ... half done work is taken back too
+    Register each step before the work that it reverts, so that partial work is rolled back too. A step must therefore
+    tolerate work that never began.
 
-    A step must cope with work that was never begun. Steps are sync or async and run shielded from cancellation.
-    A step that fails is added to the error as a note and does not stop the others."""
+    Steps may be sync or async, and are shielded from cancellation. A failing step is added to the original exception as
+    a note and does not stop the others.
+    """
 
     def __init__(self) -> None:
         self._steps: list[tuple[str, Callable[[], Any]]] = []
 
     def add(self, what: str, step: Callable[..., Any], *arguments: Any) -> None:
-        """Registers the step that takes back the work which follows; `what` names it for a person."""
+        """Register a rollback step for the work that follows. `what` describes it in error messages."""
         self._steps.append((what, lambda: step(*arguments)))
 
     def leave(self) -> None:
-        """Takes nothing back, also when the block fails: whoever finds out how far the work came ends it."""
+        """Discard all rollback steps, even if the block fails. Recovery code must then finish or revert the work."""
         self._steps.clear()
 
     async def __aenter__(self) -> Self:

@@ -1,1 +1,1 @@
-"""node: one member: it joins the store and the drivers."""
+"""Logic of a cluster member, which connects the replicated database to the host drivers."""

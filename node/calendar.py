@@ -1,11 +1,12 @@
-"""Times as people read them.
+"""Convert between Unix timestamps and datetimes.
 
-Owns that every number is one: whoever gives an image, a backup or a stream has written when it was made."""
+Out-of-range values are clamped, because timestamps in images, backups and migration streams are untrusted.
+"""
 
 from datetime import UTC, datetime
 
 FIRST = datetime(1, 1, 1, tzinfo=UTC).timestamp()
-"""What LXD says for "never"."""
+"""Unix time of the year 1, which LXD uses for "never"."""
 _LAST = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC).timestamp()
 
 
@@ -15,5 +16,5 @@ def expiry_seconds(date: datetime) -> float:
 
 
 def moment(seconds: float) -> datetime:
-    """A Unix time; what no calendar has is its first or its last second."""
+    """Convert a Unix time to a UTC datetime, clamped to the years 1 to 9999."""
     return datetime.fromtimestamp(min(max(seconds, FIRST), _LAST), UTC)

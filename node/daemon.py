@@ -1,6 +1,7 @@
-"""The composition root: builds a member from its parts, runs it, and ends it.
+"""Daemon entry point: builds all services, runs them and shuts them down.
 
-The only place where api, node and drivers meet; refuses to do anything itself."""
+This is the only module that wires together the API, the node logic and the drivers.
+"""
 
 import grp
 import os
@@ -65,23 +66,27 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 
 TEST_OFF = "LXD_NODE_TEST_OFF"
-"""Names what the store does without, for tests that must find that it is missing (scripts/chaos --off)."""
+"""Environment variable that lists database safety checks to disable. For tests only (scripts/chaos --off)."""
 DRAIN = 5.0
-"""Seconds that requests in work have to end when the daemon ends."""
+"""Seconds that in-flight requests get to finish at shutdown."""
 RESERVE = 2 * 1024 * 1024
-"""Bytes that are kept for a start on a full disk."""
+"""Bytes of disk space reserved so that the daemon can start on a full disk."""
 
 
 def run(directory: Path, *, logfile: str | None, group: str | None, level: str) -> None:
-    """Runs the daemon of a state directory until it is told to end. NodeError when it cannot."""
+    """Run the daemon for a state directory until it is told to stop.
+
+    Raises:
+        NodeError: The daemon could not start or failed.
+    """
     memory.return_freed()
     events = Events()
     logging.configure(level, logfile, events.logging)
     Log.off = frozenset(filter(None, os.environ.get(TEST_OFF, "").split(",")))
     framing.compares = "checksums" not in Log.off
-    os.umask(0o022)  # Of who started us may be 077: the root users of containers enter some of our directories.
-    with suppress(PermissionError):  # A user namespace may not let us.
-        os.setgroups([])  # Theirs are no rights of containers for which we open files.
+    os.umask(0o022)  # The inherited umask may be 077, but container root must traverse some of our directories.
+    with suppress(PermissionError):  # May be denied in a user namespace.
+        os.setgroups([])  # Supplementary groups must not apply when we open files for containers.
     directory.mkdir(mode=0o711, parents=True, exist_ok=True)
     _keep_or_spend_reserve(directory / "reserve")
     _close_folders(directory)
@@ -98,7 +103,7 @@ async def _run_watched(daemon: "_Daemon") -> None:
 
 
 def _words(error: Exception) -> str:
-    """What a person reads of the reason why the daemon ended. An error that nobody foresaw keeps its traceback."""
+    """Return the message for the error that stopped the daemon. Unexpected errors are re-raised with their traceback."""
     found = cause(error)
     if not isinstance(found, NodeError | Damaged | DriverError | OSError):
         raise found
@@ -114,7 +119,7 @@ class _Daemon:
         self._host_may_change = trio.Event()
 
     async def main(self) -> None:
-        """The daemon's life: parts, store, API, host, then whatever comes until a signal."""
+        """Open the database, start the API and the host services, and run until shutdown is requested."""
         listening = bind_unix(self._directory / "unix.socket", self._group)
         _own_temporary_files(self._directory / "tmp")
         try:
@@ -142,7 +147,7 @@ class _Daemon:
             (self._directory / "unix.socket").unlink(missing_ok=True)
 
     def _node(self, opened: Log, own: KeyPair, nursery: trio.Nursery) -> Node:
-        """What all parts share."""
+        """Build the daemon state that all services share."""
         store = Store(opened, opened.identity.member)
         self._peers = Peers(self._directory, store)
         view = store.view()
@@ -157,7 +162,7 @@ class _Daemon:
         return Node(self._directory, store, own, shown, operations)
 
     async def _open(self, sessions: Sessions, own: KeyPair) -> Log:
-        """The log of this member: a damaged one is fetched from the others, if there are any."""
+        """Open this member's Raft log. If it is corrupt or missing, resynchronize it from other members if possible."""
         place = refetch.place_of(Notes(self._directory / "notes"))
         try:
             return await sessions.open(own, first=place is None, bookmark=read_bookmark(self._directory))
@@ -168,13 +173,13 @@ class _Daemon:
                 with suppress(refetch.Removed):
                     return await refetch.Refetch(self._directory, place, sessions).run(error)
             raise NodeError(
-                f"The store in {self._directory}/raft is damaged: {error}. No other member has a copy: move it aside, "
-                "start lxd-node again, and restore a backup (lxd-node cluster restore). What is on this host stays, "
-                "and is listed as unknown"
+                f"The database in {self._directory}/raft is damaged: {error}. No other member has a copy: "
+                "move it aside, start lxd-node again, and restore a backup (lxd-node cluster restore). Data "
+                "on this host is kept and listed as unknown"
             ) from error
 
     def _assemble(self, node: Node, sessions: Sessions, listener: Listener) -> Parts:
-        """Builds each part of what it uses; nothing on the host is touched."""
+        """Construct all services with their dependencies, without changing anything on the host."""
         images, networks = Images(node), Networks(node)
         downloads, storage = Downloads(node, images), Storage(node, images)
         containers = Containers(node, storage, networks, images)
@@ -201,13 +206,17 @@ class _Daemon:
         )
 
     async def _dial(self, number: int) -> trio.abc.Stream:
-        """A Raft stream to a member. A log that takes long to open dials before its documents can be read."""
+        """Open a Raft stream to a member.
+
+        Raises:
+            OSError: The connection failed, or the database with the member's address is still being opened.
+        """
         if self._peers is None:
             raise OSError("this member is starting")
         return await dial_raft(self._directory, partial(self._peers.reach, number))
 
     async def _start_host(self, parts: Parts, sessions: Sessions) -> None:
-        """What is done while the API answers already: the network, this start's record, then the host."""
+        """Finish startup while the API is already serving: listen on the network, record the start, set up the host."""
         await trio.to_thread.run_sync(end_orphans)
         await parts.endpoints.start()
         async with trio.open_nursery() as nursery:
@@ -231,12 +240,14 @@ class _Daemon:
     async def _record_start(
         self, node: Node, recorded: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Raises this member's incarnation, as soon as there is a quorum to record it. Has started when that is done,
-        or when it is clear that others are missing: the host need not wait for them."""
+        """Increment this member's incarnation number in the database, retrying until there is quorum.
+
+        Reports itself started after the first attempt, so that host setup does not wait for unreachable members.
+        """
         said = ""
         while True:
             try:
-                async with node.locks.hold("certificate", "start"):  # It takes back a key that is announced.
+                async with node.locks.hold("certificate", "start"):  # Starting discards any announced new key.
                     started = await node.store.transact(
                         lambda draft: rules.start(draft, node.member, node.own, VERSION),
                         author="daemon",
@@ -244,7 +255,7 @@ class _Daemon:
                     )
             except Unavailable as error:
                 if str(error) != said:
-                    logger.warning("this start is not recorded yet", error=str(error))
+                    logger.warning("cannot record the daemon start in the database yet", error=str(error))
                 if not said:
                     task_status.started()
                 said = str(error)
@@ -257,14 +268,14 @@ class _Daemon:
                 return
 
     async def _until_told(self, node: Node) -> None:
-        """Waits for a signal, or for `lxd-node shutdown`."""
+        """Wait for a termination signal or for `lxd-node shutdown`."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_on_signal, node, nursery.cancel_scope.cancel)
             await node.shutdown.wait()
             nursery.cancel_scope.cancel()
 
     async def _end(self, parts: Parts, server: Server) -> None:
-        """PWR and `shutdown` stop containers first; TERM and INT leave them running."""
+        """Shut down the daemon. SIGPWR and `shutdown` stop the containers first; SIGTERM and SIGINT leave them running."""
         if parts.node.shutdown.is_set():
             await parts.containers.boot.end_all()
             await parts.networks.shut_down()
@@ -273,7 +284,7 @@ class _Daemon:
 
 
 def _followers(parts: Parts) -> tuple[Follower, ...]:
-    """What happens as the log applies."""
+    """Return the background tasks that follow the Raft log and may start before the host is set up."""
     node = parts.node
     return (
         partial(parts.events.follow, parts.history),
@@ -294,7 +305,7 @@ def _followers(parts: Parts) -> tuple[Follower, ...]:
 
 
 def _host_followers(parts: Parts) -> tuple[Follower, ...]:
-    """Those that change pools, networks, images or containers."""
+    """Return the background tasks that change pools, networks, images or containers on this host."""
     nouns = (parts.storage, parts.networks, parts.images, parts.containers)
     return (
         Loop([reconciler for noun in nouns for reconciler in noun.reconcilers()]).run,
@@ -311,7 +322,10 @@ def _host_followers(parts: Parts) -> tuple[Follower, ...]:
 
 
 def _keep_or_spend_reserve(path: Path) -> None:
-    """A file that holds room while there is much, and goes at a start with little: a full XFS makes no socket."""
+    """Allocate the disk space reserve file, or delete it if the disk is nearly full.
+
+    On a full XFS file system, the daemon could not even create its socket.
+    """
     with suppress(OSError):
         if shutil.disk_usage(path.parent).free < 4 * RESERVE:
             path.unlink()
@@ -321,19 +335,23 @@ def _keep_or_spend_reserve(path: Path) -> None:
 
 
 def _close_folders(directory: Path) -> None:
-    """Takes from other accounts what they would get to folders that are made on the way to others. Who may list one can
-    keep it locked, by listing it into memory that is never there."""
+    """Create the state subdirectories and remove other users' access to them.
+
+    They would otherwise be created implicitly with default permissions. A user who can list a directory can hold its
+    lock indefinitely, by reading it into a buffer whose page fault never completes.
+    """
     taken = {".": 0o006, "logs": 0o006, "networks": 0o006, "storage-pools": 0o006, "notes": 0o077, "security": 0o077}
     for name, rights in taken.items():
         with suppress(OSError):  # The disk may be full.
             (folder := directory.resolve() / name).mkdir(mode=0o711, exist_ok=True)
             mode = folder.lstat().st_mode
-            if not stat.S_ISLNK(mode) and not mode & stat.S_ISVTX:  # Else others may need it.
+            # Leave shared directories alone: others may need them.
+            if not stat.S_ISLNK(mode) and not mode & stat.S_ISVTX:
                 folder.chmod(mode & ~rights)
 
 
 def _own_temporary_files(folder: Path) -> None:
-    """Has temporary files made in a directory of this daemon's own: what is left by one that was killed goes now."""
+    """Use a private directory for temporary files, deleting any left by a killed daemon."""
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700)
     tempfile.tempdir = str(folder)
@@ -342,7 +360,7 @@ def _own_temporary_files(folder: Path) -> None:
 async def _on_signal(node: Node, end: Callable[[], None]) -> None:
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGPWR, signal.SIGQUIT) as signals:
         async for number in signals:
-            logger.info("told to end", signal=signal.Signals(number).name)
+            logger.info("received shutdown signal", signal=signal.Signals(number).name)
             if number == signal.SIGPWR:
                 node.shutdown.set()
             else:

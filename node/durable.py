@@ -1,7 +1,8 @@
-"""What outlives a power cut on this host: notes, and an exchange of names.
+"""Crash-safe local state files and atomic exchange of paths.
 
-Notes are facts of this host alone (what runs, open intents), which never enter the log (node/DESIGN.md, "Notes and
-intents"): a small file each, written whole and synced. Refuses to know what is noted."""
+Local state, such as running containers and intent records, concerns only this host and is not replicated. Each entry is
+a small file that is replaced atomically and synced.
+"""
 
 import ctypes
 import os
@@ -23,9 +24,12 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def exchange(one: Path, other: Path) -> None:
-    """Each of two paths on one file system gets the other's name, atomically and durably (renameat2 of Linux).
+    """Atomically and durably exchange two paths on one file system, using renameat2(2).
 
-    After an OSError each has its own, and the caller may remove `other`. Known gap: not if the way back fails too."""
+    Raises:
+        OSError: The paths are unchanged and the caller may delete `other`. Known gap: this does not hold if the
+            rollback after a failed sync also fails.
+    """
     swap(one, other)
     try:
         sync_folder(one.parent)
@@ -35,7 +39,7 @@ def exchange(one: Path, other: Path) -> None:
 
 
 def swap(one: Path, other: Path) -> None:
-    """As `exchange`, and not yet durably."""
+    """Atomically exchange two paths with renameat2(2), without syncing the directory."""
     names = os.fsencode(one), os.fsencode(other)
     if _libc.renameat2(_AT_FDCWD, names[0], _AT_FDCWD, names[1], _RENAME_EXCHANGE):
         code = ctypes.get_errno()
@@ -44,32 +48,41 @@ def swap(one: Path, other: Path) -> None:
 
 @contextmanager
 def left_work(**about: str) -> Iterator[None]:
-    """Around one piece of work that a former daemon has left; `about` names it in the log. An error ends the block and
-    no more, whatever it is: it would end this daemon, and each one after it. So a note is deleted inside the block."""
+    """Log and suppress any error while finishing work that a previous daemon process left incomplete.
+
+    An uncaught error would crash this and every later daemon at startup. Delete the intent record inside the block, so
+    that failed work is retried. `about` is added to the log record.
+    """
     try:
         yield
     except Exception as error:
         trace = error if is_fault(error) else None
-        logger.error("work that was left is still unfinished", **about, error=words_of(error), exc_info=trace)
+        logger.error("failed to finish interrupted work", **about, error=words_of(error), exc_info=trace)
 
 
 N = TypeVar("N", bound=msgspec.Struct)
 
 
 class Notes:
-    """Notes in `directory`, as KIND/NAME files of msgpack. Calls are synchronous: a note is a few hundred bytes, and
-    writing it costs one sync of the disk (0.3 ms), which the work that follows depends on."""
+    """Host-local state, stored as msgpack files named KIND/NAME in a directory.
+
+    Calls are synchronous: an entry is a few hundred bytes, and the following work depends on its one disk sync (0.3
+    ms).
+    """
 
     def __init__(self, directory: Path, before_change: Callable[[], None] = lambda: None) -> None:
-        """For the daemon alone: what its predecessor left half written is removed. `before_change` is called before a
-        note is written or removed."""
+        """Open the local state directory and delete partially written files. Only the daemon may do this.
+
+        Args:
+            before_change: Called before any entry is written or deleted.
+        """
         self._directory = directory
         self._before_change = before_change
         for unfinished in directory.glob("*/.*"):
             unfinished.unlink()
 
     def put(self, kind: str, name: str, note: msgspec.Struct) -> None:
-        """Writes a note durably in place of the one before."""
+        """Atomically and durably write a local state entry, replacing any previous one."""
         self._before_change()
         folder = self._directory / kind
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -82,25 +95,28 @@ class Notes:
         sync_folder(folder)
 
     def get(self, kind: str, name: str, type: type[N]) -> N | None:
-        """The note of a name, or None."""
+        """Return the local state entry with the given kind and name, or None."""
         try:
             return msgspec.msgpack.decode((self._directory / kind / name).read_bytes(), type=type)
         except FileNotFoundError:
             return None
 
     def names(self, kind: str) -> list[str]:
-        """The names of all notes of a kind, sorted."""
+        """Return the sorted names of all local state entries of one kind."""
         folder = self._directory / kind
         return sorted(path.name for path in folder.iterdir() if path.name[0] != ".") if folder.exists() else []
 
     def all(self, kind: str, type: type[N]) -> Iterator[tuple[str, N]]:
-        """(name, note) of every note of a kind, by name."""
+        """Yield (name, value) for every local state entry of one kind, sorted by name."""
         for name in self.names(kind):
             yield name, msgspec.msgpack.decode((self._directory / kind / name).read_bytes(), type=type)
 
     def delete(self, kind: str, name: str, *, durably: bool = False) -> None:
-        """Removes a note; one that is not there is fine. It may be back after a power cut, and is looked at again then,
-        unless it is removed `durably`: that is for work that would destroy newer data if it were repeated."""
+        """Delete a local state entry if it exists.
+
+        Without `durably`, the entry may reappear after a power failure and be processed again. Set it if repeating the
+        work would destroy newer data.
+        """
         if not (path := self._directory.joinpath(kind, name)).exists():
             return
         self._before_change()

@@ -1,79 +1,83 @@
-"""The ways in which the node refuses or fails, as exceptions. HTTP codes are given in `api/responses.py` alone.
+"""Exceptions for rejected and failed requests. The API layer maps them to HTTP status codes.
 
-Every error names the object and what to do; where clients parse LXD's words, LXD's words are used."""
+Each message should name the object and the remedy. Messages that clients parse use LXD's wording.
+"""
 
 from lxdnode.drivers.errors import DriverError, explain
 
 
 class NodeError(Exception):
-    """An unexpected failure of the work that was asked for (500 over the API)."""
+    """Base class of daemon errors. Raised directly when the requested work fails (HTTP 500)."""
 
 
 class Invalid(NodeError):
-    """The request is wrong and would always be (400)."""
+    """The request is invalid, and retrying will not help (HTTP 400)."""
 
 
 class Forbidden(NodeError):
-    """The caller may not do this, or nobody may (403)."""
+    """The action is not permitted, either for this client or for anyone (HTTP 403)."""
 
     def __init__(self, message: str = "not authorized") -> None:
         super().__init__(message)
 
 
 class NotFound(NodeError):
-    """The object does not exist (404)."""
+    """The requested object does not exist (HTTP 404)."""
 
     def __init__(self, message: str = "not found") -> None:
         super().__init__(message)
 
 
 class AlreadyExists(NodeError):
-    """The name is taken (409)."""
+    """The name or resource is already in use (HTTP 409)."""
 
     def __init__(self, message: str = "already exists") -> None:
         super().__init__(message)
 
 
 class PreconditionFailed(NodeError):
-    """The object was changed since the caller read it (412)."""
+    """The object has changed since the client read it (HTTP 412)."""
 
 
 class TooLarge(NodeError):
-    """The request or the object it makes is larger than the store takes (413)."""
+    """The request, or the record that it would create, exceeds the size limit (HTTP 413)."""
 
 
 class NotImplementedHere(NodeError):
-    """A known request that this server does not serve (501)."""
+    """The request is valid in LXD's API but not implemented by this server (HTTP 501)."""
 
     def __init__(self, message: str = "not implemented") -> None:
         super().__init__(message)
 
 
 class Unavailable(NodeError):
-    """Not possible now: no quorum, a member that is away, a daemon that starts or stops (503)."""
+    """Temporary failure: no quorum, an offline member, or a daemon that is starting or stopping (HTTP 503)."""
 
 
 class AlreadyDone(NodeError):
-    """The change was committed before, under the id of transaction that its client gave: repeating it is a success."""
+    """The client's transaction ID was already committed, so the repeated request counts as a success."""
 
 
 def cause(error: BaseException) -> BaseException:
-    """The one error inside the groups of nurseries; of several, the first."""
+    """Unwrap nested exception groups and return the first exception inside."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
 
 
 def is_fault(error: BaseException) -> bool:
-    """Whether neither this node nor its host has refused something, so that lxd-node itself has failed."""
+    """Return whether an exception indicates a bug in lxd-node rather than an expected daemon, driver or OS error."""
     return not isinstance(error, NodeError | DriverError | OSError)
 
 
 def words_of(error: BaseException, work: str = "") -> str:
-    """What a client reads of an error. The host's come without their number, and none of Python's at all. One that
-    names no file names the `work` that it has ended. Bytes of a name that are no text become `?`: JSON has none."""
+    """Return the client-facing message for an exception.
+
+    Internal errors get a generic message. OS errors omit the errno, and are prefixed with the file name or else with
+    `work`. Undecodable bytes become `?`, because JSON cannot carry them.
+    """
     if is_fault(error):
-        return "lxd-node has failed at this, by a fault of its own: the log of this server says where"
+        return "Internal error in lxd-node: see the log of this server for details"
     words = str(error) or type(error).__name__
     if isinstance(error, OSError) and error.strerror:
         words = ": ".join(str(part) for part in (error.filename or work, explain(error)) if part)

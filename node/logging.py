@@ -1,4 +1,4 @@
-"""The daemon's log: one line a record, on the standard error or in a file, and every record to those who listen."""
+"""Configure daemon logging to stderr or a file, and forward every record to event listeners."""
 
 import logging
 import os
@@ -11,11 +11,11 @@ import structlog
 from structlog.typing import Processor
 
 _SECRET = re.compile(r"(?<=[?&]secret=)\w+")
-"""That of a token, in the URL of a request that has failed: it is not used up then."""
+"""Matches a token secret in a logged URL. After a failed request, the token is still valid."""
 
 
 def configure(level: str, logfile: str | None, listeners: Processor) -> None:
-    """Writes records from `level` (debug, info, warning) on; `listeners` gets all of them, before any is left out."""
+    """Set up logging at `level` (debug, info or warning). `listeners` receives all records regardless of level."""
     least = getattr(logging, level.upper())
     out = os.open(logfile, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o640) if logfile else sys.stderr.fileno()
     structlog.configure(
@@ -33,8 +33,7 @@ def configure(level: str, logfile: str | None, listeners: Processor) -> None:
 
 
 class _Out:
-    """Where lines go. One that cannot be written, as the disk is full, is lost: whoever has something to say must not
-    fail for it."""
+    """Log output that redacts secrets and ignores write errors, so that a full disk does not fail the caller."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -44,7 +43,7 @@ class _Out:
             os.write(self._descriptor, _SECRET.sub("(hidden)", text).encode(errors="replace"))
 
     def flush(self) -> None:
-        """Nothing is held back."""
+        """Do nothing: writes are unbuffered."""
 
 
 def _from(least: int) -> Processor:

@@ -1,6 +1,4 @@
-"""The daemon's memory: what was freed goes back to the host, and cycles are looked for among what is new.
-
-Owns the settings of the allocator and of the collector; refuses to know what the memory is used for."""
+"""Tune glibc's allocator to release freed memory, and Python's garbage collector to scan only new objects."""
 
 import ctypes
 import gc
@@ -8,28 +6,32 @@ import gc
 import trio
 
 PERIOD = 10.0
-"""Seconds between two searches among what is new."""
+"""Seconds between garbage collections."""
 YOUNG, MIDDLE, NEVER = 5_000, 20, 2**30
-"""New objects before the young are looked at, how often these before the middle-aged; the old are not by themselves."""
+"""Thresholds for `gc.set_threshold`. The oldest generation is never collected automatically."""
 _LARGE, _SPARE = 2**20, 4 * 2**20
-"""Bytes of a block that goes back when it is freed, and of what is kept of the heap's end."""
+"""glibc's mmap threshold and trim threshold, in bytes."""
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
 def return_freed() -> None:
-    """Lets glibc give large blocks back. By itself it stops doing so when the first one is freed: hashing the trust
-    password took 16 MiB for ever."""
+    """Make glibc return large freed blocks to the operating system.
+
+    By default it raises its mmap threshold once such a block is freed, so hashing the trust password would hold 16 MiB
+    forever.
+    """
     libc = ctypes.CDLL(None)
     libc.mallopt(_M_MMAP_THRESHOLD, _LARGE)
     libc.mallopt(_M_TRIM_THRESHOLD, _SPARE)
 
 
 async def collect() -> None:
-    """Looks for garbage among what is new, and sets apart for ever what is left, until cancelled.
+    """Periodically collect garbage among new objects and freeze the survivors, until cancelled.
 
-    Python's own search goes through every object of the store, and holds the loop meanwhile: 30 ms with 200 containers,
-    more than a second after ten minutes under load, and a leader was replaced for it. What was set apart is never
-    looked at again: long-lived objects must end without a search, as connections do (`api/protocol.py`)."""
+    A full collection scans the whole database and blocks the event loop: 30 ms with 200 containers, and over a second
+    after ten minutes under load, which is enough to lose leadership. Frozen objects are never scanned again, so
+    long-lived objects such as connections must not leave reference cycles.
+    """
     gc.set_threshold(YOUNG, MIDDLE, NEVER)
     while True:
         gc.collect()

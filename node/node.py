@@ -1,6 +1,4 @@
-"""What all parts of a member share: its store, its keys, who the others are, and who works on which object.
-
-Refuses to know what is built on it: networks, storage, images, containers and the cluster (`parts.py`)."""
+"""State shared by all daemon services: the database, keys, cluster peers and per-object locks."""
 
 import re
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -29,8 +27,10 @@ _UUID = re.compile("[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class Locks:
-    """Locks of objects, in this process: what changes one on this host happens one after the other. There is one per
-    id, made when it is first held and gone when nobody waits for it."""
+    """In-process locks that serialize changes to an object on this host.
+
+    There is one lock per object ID. It is created on first use and dropped when no task holds or awaits it.
+    """
 
     def __init__(self) -> None:
         self._locks: dict[str, trio.Lock] = {}
@@ -39,7 +39,7 @@ class Locks:
 
     @asynccontextmanager
     async def hold(self, id: str, what: str) -> AsyncIterator[None]:
-        """Holds the lock of an object while the block runs; `what` names the work (`start`) to those who ask."""
+        """Hold an object's lock for the duration of the block. `what` names the action (e.g. `start`) for `holder`."""
         lock = self._locks.setdefault(id, trio.Lock())
         try:
             async with lock:
@@ -67,23 +67,29 @@ class Locks:
 
     @property
     def is_any_object_held(self) -> bool:
-        """Whether a container or volume is worked on: their ids are UUIDs, those of all else are names."""
+        """Whether any container or volume is locked. Their IDs are UUIDs, whereas other locks use names."""
         return any(_UUID.fullmatch(id) for id in self._holders)
 
     @property
     def held(self) -> dict[str, str]:
-        """What is held, and by which work."""
+        """Map from each locked object ID to the action that holds its lock."""
         return dict(self._holders)
 
     def holder(self, id: str) -> str | None:
-        """The work that holds the lock of an object, or None."""
+        """Return the name of the action that holds an object's lock, or None."""
         return self._holders.get(id)
 
 
 @dataclass
 class Node:
-    """`own` is the key pair that this member shows as a client, `shown` the one that its servers show (the cluster's,
-    once it is in one). `ready` is set once containers may be made and changed, `shutdown` when the host goes down."""
+    """State shared by all services of the daemon.
+
+    Attributes:
+        own: Key pair that this member presents as a TLS client.
+        shown: Key pair that it presents as a TLS server. In a cluster, this is the cluster's key pair.
+        ready: Set once containers may be created and changed.
+        shutdown: Set when the host is shutting down.
+    """
 
     directory: Path
     store: Store
@@ -97,68 +103,75 @@ class Node:
 
     @property
     def log(self) -> Log:
-        """The log that the store writes to; it is another one after a join."""
+        """The current Raft node. It is replaced when this server joins a cluster."""
         return self.store.log
 
     @property
     def member(self) -> int:
-        """The number of this member."""
+        """This member's numeric ID."""
         return self.store.member
 
     @cached_property
     def settings(self) -> Settings:
-        """The settings in force."""
+        """The effective server configuration."""
         return Settings(self.store)
 
     @cached_property
     def members(self) -> Members:
-        """Who leads, and who can be reached."""
+        """Leadership and reachability of the cluster members."""
         return Members(self.store, self.settings)
 
     @cached_property
     def trust(self) -> Trust:
-        """The judge of callers."""
+        """The authenticator for API clients."""
         return Trust(self.store, self.settings, self.logins)
 
     @cached_property
     def authority(self) -> str | None:
-        """The CA of PKI mode (PEM) as it was at the daemon's start, when there is one (spec/security.md 5)."""
+        """The PEM CA certificate for PKI mode, or None. It is read once at startup."""
         paths = (self.directory / name for name in ("server.ca", "cluster.ca"))
         return next((path.read_text() for path in paths if path.exists()), None)
 
     @cached_property
     def logins(self) -> Logins:
-        """The logins of clients by an identity server."""
+        """Candid authentication of API clients."""
         return Logins(self.store, self.settings)
 
     @cached_property
     def peers(self) -> Peers:
-        """Connections to the other members."""
+        """Connections to the other cluster members."""
         return Peers(self.directory, self.store)
 
     @cached_property
     def notes(self) -> Notes:
-        """Durable facts of this host alone."""
+        """Durable state of this host that is not replicated."""
         return Notes(self.directory / "notes", self.bookmark.move_now)
 
     @cached_property
     def bookmark(self) -> Bookmarker:
-        """To be moved before this host is changed by the documents, unless a note is written for that."""
+        """The applied-index watermark. Advance it before changing the host; local state writes do so automatically."""
         return Bookmarker(self.directory, self.store)
 
     def become(self, log: Log, member: int) -> None:
-        """Goes on with another log as the store, under the number that this server has there."""
+        """Switch to another Raft node, in which this server has the member ID `member`."""
         self.store.log, self.store.member = log, member
         found = find_member(self.store.view(), member)
         self.operations.belong_to(member, found.incarnation if found else 0)
 
     async def forget(self, rule: Callable[[Draft], None], request: str) -> None:
-        """Commits a rule that deletes the documents of what has gone from this host. After Unavailable it follows as
-        soon as it can."""
+        """Commit a transaction that deletes the records of an object already removed from this host.
+
+        Raises:
+            Unavailable: There is no quorum. The transaction has been queued for retry.
+        """
         await self.forget_in_pieces([rule], request)
 
     async def forget_in_pieces(self, rules: Sequence[Callable[[Draft], None]], request: str) -> None:
-        """The same for rules that each take a transaction. After Unavailable all of them follow, in their order."""
+        """Commit a sequence of transactions that delete the records of objects already removed from this host.
+
+        Raises:
+            Unavailable: There is no quorum. All the transactions have been queued for retry, in order.
+        """
 
         async def commit(author: str) -> None:
             for rule in rules:
@@ -167,8 +180,11 @@ class Node:
         await self.arrears.do(commit, f"member:{self.member}")
 
     async def until_ready(self) -> None:
-        """Returns once containers may be made and changed, soon after the daemon's start. Unavailable while others are
-        missing for that."""
+        """Wait until startup has progressed far enough for containers to be created and changed.
+
+        Raises:
+            Unavailable: The daemon is not ready yet and there is no quorum.
+        """
         if not self.ready.is_set():
             self.store.check_quorum()
             await self.ready.wait()

@@ -1,4 +1,4 @@
-"""All parts of a member in one record, as the API reaches them; `daemon.py` builds it."""
+"""Registry of the daemon's services, built at startup and used by the API handlers."""
 
 from dataclasses import dataclass
 
@@ -23,7 +23,7 @@ from lxdnode.node.storage.storage import Storage
 
 @dataclass(frozen=True)
 class Parts:
-    """`node` is what all others share."""
+    """All services of the daemon. `node` is the state that they share."""
 
     node: Node
     facts: Facts

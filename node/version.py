@@ -1,6 +1,6 @@
-"""Which release this is, and which one of LXD it stands for."""
+"""Version of lxd-node and of the LXD API that it implements."""
 
 VERSION = "0.1.0"
-"""The release of lxd-node, as members report it."""
+"""The lxd-node release, as reported by each member."""
 API_LEVEL = "5.0.2"
-"""The LXD release whose words and codes are served. Terraform and juju refuse servers below 5.0.0."""
+"""The LXD release whose messages and status codes are emulated. Terraform and Juju reject servers below 5.0.0."""

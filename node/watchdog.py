@@ -1,4 +1,4 @@
-"""Logs the stack of the event loop's thread when the loop stalls."""
+"""Log the stack of the event loop's thread when the loop stalls."""
 
 import sys
 import threading

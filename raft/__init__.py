@@ -1,1 +1,1 @@
-"""raft: a replicated, durable, linearizable document store; it knows no host and no LXD."""
+"""Replicated, durable, linearizable key-value store based on Raft. Independent of LXD and of the host."""

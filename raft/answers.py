@@ -1,8 +1,9 @@
-"""The outcomes of the transactions of the last indexes, by transaction id, in some fifty bytes each.
+"""Compact table of recent transaction results by transaction ID, used to detect duplicate transactions.
 
-As a persistent map from id to outcome they were 300 bytes each, of up to a million. Here a persistent map has buckets,
-and a bucket is one string of records in the order of their indexes. Who asks says from which index on answers count:
-older ones leave a bucket when something is added to it. Owns no rule about when that is."""
+There may be a million results. A persistent map from ID to result takes 300 bytes for each; this table takes about 50,
+because each hash bucket is one byte string of records sorted by log index. The caller passes the oldest index that is
+still valid, and older records are dropped when their bucket is next written.
+"""
 
 import hashlib
 import zlib
@@ -15,25 +16,29 @@ from immutables import Map
 
 from lxdnode.raft.transaction import Conflict
 
-Answer = int | Conflict  # an int n is Committed(n)
-AnswerRow = tuple[int, list[tuple[str, Answer]]]  # an index, and the answers that were given there by transaction id
+Answer = int | Conflict  # An int n stands for Committed(n).
+AnswerRow = tuple[int, list[tuple[str, Answer]]]  # A log index and its (transaction ID, result) pairs.
 
-_KEY = 36  # bytes of a uuid as text
-_RECORD = _KEY + 8  # and the index
+_KEY = 36  # Length of a UUID in text form.
+_RECORD = _KEY + 8  # The key plus an 8-byte log index.
 _BUCKETS = 4096
-_GATHERED = 16_384  # answers that are put in order at once
-_PAUSE = 64  # buckets that are looked through in a millisecond
+_GATHERED = 16_384  # Number of results sorted in one pass.
+_PAUSE = 64  # Number of buckets that can be scanned in about a millisecond.
 
 
 class Answers(msgspec.Struct, frozen=True):
-    """`details` has what a record cannot say: an answer that is not Committed(its index), an id that is no uuid."""
+    """Immutable map from transaction ID to transaction result.
+
+    `details` holds the cases that do not fit in a fixed-size record: a result other than a commit at the record's
+    index, or an ID that is not a UUID.
+    """
 
     buckets: Map[int, bytes] = msgspec.field(default_factory=Map)
     details: Map[bytes, tuple[str, Answer]] = msgspec.field(default_factory=Map)
 
     @classmethod
     def of(cls, rows: Iterable[AnswerRow]) -> Self:
-        """Of rows in the order of their indexes."""
+        """Build the result table from rows sorted by log index."""
         held: dict[int, list[bytes]] = {}
         details: dict[bytes, tuple[str, Answer]] = {}
         for index, answers in rows:
@@ -45,11 +50,11 @@ class Answers(msgspec.Struct, frozen=True):
         return cls(Map({bucket: b"".join(records) for bucket, records in held.items()}), Map(details))
 
     def get(self, identity: str, first: int) -> Answer | None:
-        """The answer given to `identity` at the index `first` or later."""
+        """Return a transaction's result, or None unless it was recorded at log index `first` or later."""
         key = _key(identity)
         records = self.buckets.get(_bucket(key), b"")
         place = records.find(key)
-        while place % _RECORD:  # -1, or a piece of two records
+        while place % _RECORD:  # Not found (-1), or a match that spans two records.
             if place < 0:
                 return None
             place = records.find(key, place + 1)
@@ -59,7 +64,10 @@ class Answers(msgspec.Struct, frozen=True):
         return self.details[key][1] if key in self.details else index
 
     def add(self, identity: str, index: int, answer: Answer, first: int) -> Self:
-        """With an answer given at `index`, which none is above; what was given before `first` may be forgotten."""
+        """Return a copy of the table with one more transaction result.
+
+        `index` must not be lower than any index in the table. Results older than index `first` may be dropped.
+        """
         key = _key(identity)
         bucket = _bucket(key)
         records, details = self.buckets.get(bucket, b""), self.details
@@ -73,8 +81,10 @@ class Answers(msgspec.Struct, frozen=True):
         return type(self)(self.buckets.set(bucket, records + _record(key, index)), details)
 
     def rows(self, first: int, last: int) -> Iterator[AnswerRow | None]:
-        """What was answered at the indexes from `first` to `last`, in their order. It gives None now and then, so that
-        there is no more than a millisecond of work from one to the next."""
+        """Yield the transaction results for log indexes `first` through `last`, in index order.
+
+        Also yields None about once per millisecond of work, so that the caller can pause.
+        """
         held = sum(map(len, self.buckets.values())) // _RECORD
         window = max((last + 1 - first) * _GATHERED // max(held, _GATHERED), 1)
         for start in range(first, last + 1, window):
@@ -113,7 +123,7 @@ def _index(records: bytes, place: int) -> int:
 
 
 def _first_place(records: bytes, index: int) -> int:
-    """Where the records of `index` and later ones begin."""
+    """Return the byte offset of the first record whose log index is at least `index`."""
     places = range(0, len(records), _RECORD)
     return bisect_left(places, index, key=lambda place: _index(records, place)) * _RECORD
 

@@ -1,7 +1,8 @@
-"""The history on the disk: every entry as it was in the log, with what each of its writes replaced.
+"""On-disk change history: applied log entries together with the values that their writes replaced.
 
-Owns its files, which nobody waits for: what a crash takes of them is written again as the journal is replayed. A
-hole (a snapshot was installed, the disk was full) shows as a chunk that does not begin where the one before ends."""
+Commits never wait for these files. Data lost in a crash is rewritten when the Raft log is replayed. A gap (after a
+snapshot install or a full disk) appears as a chunk that does not start where the previous one ends.
+"""
 
 import contextlib
 import errno
@@ -20,31 +21,31 @@ from lxdnode.raft.worker import Worker
 
 SEGMENT_LIMIT = 4 * 1024 * 1024
 TOTAL_LIMIT = 256 * 1024 * 1024
-SEGMENT_SECONDS = 24 * 3600.0  # a segment is removed as a whole: so much is kept beyond the age that was asked for
+SEGMENT_SECONDS = 24 * 3600.0  # Segments are deleted whole, so history may outlive its retention period by this much.
 CHUNK_BYTES = 256 * 1024
-CHUNK_SECONDS = 1.0  # what is younger is in memory only
-BACKLOG_BYTES = 8 * 1024 * 1024  # what a disk that does not take it may leave in memory
-BEGINNING = 1  # the index of every log's first entry, which holds nothing
+CHUNK_SECONDS = 1.0  # Changes newer than this exist only in memory.
+BACKLOG_BYTES = 8 * 1024 * 1024  # Maximum history buffered in memory while disk writes fail or lag.
+BEGINNING = 1  # Index of the first entry of every log. That entry is empty.
 
 _PREFIX = "history-"
 _UNFINISHED = "history.new"
 
 
 class Archived(msgspec.Struct, frozen=True):
-    """An entry (`command` is as in the journal) that changed something."""
+    """A log entry that changed the database. `command` has the same encoding as in the Raft log."""
 
     index: int
     command: bytes
     replaced: tuple[Replaced, ...]
 
     def transactions(self) -> Iterator[tuple[Transaction, tuple[bytes | None, ...]]]:
-        """Those that were carried out, each with what its writes replaced."""
+        """Yield each committed transaction of this entry, with the values that its writes replaced."""
         transactions = unpack(self.command).transactions
         for place, before in self.replaced:
             yield transactions[place], before
 
     def change(self) -> Change:
-        """The entry as watchers saw it."""
+        """Return this history entry as the `Change` that watchers received."""
         done = [transaction for transaction, _ in self.transactions()]
         keys = {(write.table, write.group, write.name): None for one in done for write in one.writes}
         events = tuple(event for one in done for event in one.events)
@@ -52,8 +53,10 @@ class Archived(msgspec.Struct, frozen=True):
 
 
 class Chunk(msgspec.Struct, frozen=True):
-    """One frame: all that was changed behind index `after`, up to `index`. `at`: the time (seconds since the epoch)
-    of its last change, or of the last one before it."""
+    """One frame of a history file: all changes with a log index in the range (`after`, `index`].
+
+    `at` is the Unix time of the chunk's last change or, if the chunk is empty, of the last change before it.
+    """
 
     after: int
     index: int
@@ -70,13 +73,13 @@ def encode(chunk: Chunk) -> bytes:
 
 
 def decode(data: bytes) -> Iterator[Chunk]:
-    """The chunks of some frames, up to the first that is not whole."""
+    """Decode history chunks from framed data, stopping at the first incomplete or corrupt frame."""
     for _, payload in payloads(data):
         yield _decoder.decode(payload)
 
 
 def clip(chunks: Iterable[Chunk], after: int, until: int) -> list[Chunk]:
-    """What the chunks tell of the indexes behind `after` up to `until`."""
+    """Trim history chunks to the log index range (`after`, `until`]."""
     return [
         Chunk(
             max(chunk.after, after),
@@ -89,7 +92,7 @@ def clip(chunks: Iterable[Chunk], after: int, until: int) -> list[Chunk]:
     ]
 
 
-# Reading: also beside the daemon that writes, and in the files of one that is stopped.
+# Reading. These functions work whether or not a daemon is writing the files.
 
 
 def _names(disk: Disk) -> list[str]:
@@ -108,7 +111,7 @@ def _read(disk: Disk, name: str, lenient: bool) -> bytes:
     try:
         return disk.read(name)
     except FileNotFoundError:
-        return b""  # it was too old, and was removed since the directory was read
+        return b""  # The segment expired and was deleted after the directory was listed.
     except OSError as error:
         if lenient and error.errno == errno.EIO:
             return b""
@@ -116,7 +119,10 @@ def _read(disk: Disk, name: str, lenient: bool) -> bytes:
 
 
 def forwards(disk: Disk, after: int, *, lenient: bool = False) -> Iterator[list[Chunk]]:
-    """What is known behind an index, a segment at a time, the oldest first. `lenient`: one that rots is a hole."""
+    """Yield the history chunks after a log index, one list per segment file, oldest first.
+
+    With `lenient`, a segment that fails with EIO is treated as a gap.
+    """
     for name, following in pairwise([*_names(disk), ""]):
         if following and _after(following) <= after:
             continue
@@ -125,13 +131,13 @@ def forwards(disk: Disk, after: int, *, lenient: bool = False) -> Iterator[list[
 
 
 def backwards(disk: Disk, *, lenient: bool = False) -> Iterator[list[Chunk]]:
-    """All that is known, a segment at a time, the newest first."""
+    """Yield all history chunks, one list per segment file, newest segment first."""
     for name in reversed(_names(disk)):
         yield list(decode(_read(disk, name, lenient)))
 
 
 def gaps(disk: Disk, last: int) -> list[tuple[int, int]]:
-    """Which parts of the log up to `last` are not known here: behind the first index of each pair, up to the second."""
+    """Return the log index ranges (start, end] up to `last` that are missing from the local history."""
     found, known = [], BEGINNING
     for chunks in forwards(disk, 0):
         for chunk in chunks:
@@ -142,8 +148,11 @@ def gaps(disk: Disk, last: int) -> list[tuple[int, int]]:
 
 
 class Files:
-    """The segments, as the disk's thread writes them. It goes on behind what is whole in the last; one that cannot be
-    read stays as it is (`unread` says why), and another is begun."""
+    """Writer of history segment files, used by the disk worker thread.
+
+    Appends after the last complete frame of the newest segment. If that segment cannot be read, it is left untouched,
+    the error is stored in `unread`, and a new segment is started.
+    """
 
     def __init__(self, disk: Disk, segment_limit: int = SEGMENT_LIMIT, total_limit: int = TOTAL_LIMIT) -> None:
         self._disk = disk
@@ -154,11 +163,11 @@ class Files:
         self.unread: OSError | None = None
         try:
             any(self._resume(name) for name in reversed(_names(self._disk)))
-        except OSError as error:  # the history is not the truth: a member starts without it
+        except OSError as error:  # The history is not authoritative, so a member can start without it.
             self.unread = error
 
     def _resume(self, name: str) -> bool:
-        """Goes on with a segment. False, and it is removed, when nothing in it is whole."""
+        """Reopen a history segment for appending. If it has no complete frame, delete it and return False."""
         data, end = self._disk.read(name), 0
         for offset, payload in payloads(data):
             end, chunk = offset, _decoder.decode(payload)
@@ -170,7 +179,11 @@ class Files:
         return True
 
     def write(self, chunks: deque[Chunk], *, sync: bool) -> None:
-        """Append chunks, and take out of the queue what was written. OSError leaves whole chunks, and the rest."""
+        """Append history chunks to disk, removing each from the queue once it is written.
+
+        Raises:
+            OSError: A write failed. The unwritten chunks remain in the queue.
+        """
         while chunks:
             self._append(chunks[0])
             self.index, self.at = chunks[0].index, chunks[0].at
@@ -179,20 +192,21 @@ class Files:
             self._disk.sync(self._tail.name)
 
     def insert(self, chunks: Sequence[Chunk]) -> None:
-        """Put chunks that follow each other, and lie before what was written last, in their place."""
+        """Fill a gap in the history with consecutive chunks that are older than the last chunk written."""
         self._publish(chunks[0], b"".join(encode(chunk) for chunk in chunks))
         self._drop(0.0)
 
     def prune(self, before: float) -> None:
-        """Remove the segments in which nothing is as young as `before`."""
+        """Delete the history segments that contain only changes older than the Unix time `before`."""
         self._drop(before)
         if self._tail and self.at < before and discard(self._disk, self._tail.name):
             self._tail = None
 
     def shed(self) -> None:
-        """Make room: the older half of the segments goes. The one that is written to stays."""
+        """Free disk space by deleting the older half of the history segments. The active segment is kept."""
         names = _names(self._disk)
-        all(discard(self._disk, name) for name in names[: len(names) // 2])  # one that stays keeps those behind it
+        # Stop at the first failure, to avoid a gap.
+        all(discard(self._disk, name) for name in names[: len(names) // 2])
 
     def _append(self, chunk: Chunk) -> None:
         data = encode(chunk)
@@ -206,7 +220,7 @@ class Files:
         self._drop(0.0)
 
     def _fits(self, tail: Tail, chunk: Chunk) -> bool:
-        """Whether a chunk goes into the last segment."""
+        """Return whether a chunk can be appended to the active segment."""
         young = chunk.at < _began(tail.name) + SEGMENT_SECONDS
         return young and chunk.after == self.index and tail.size < self._segment_limit
 
@@ -217,12 +231,15 @@ class Files:
             self._disk.append(_UNFINISHED, data)
             self._disk.publish(_UNFINISHED, name)
         except OSError:
-            discard(self._disk, _UNFINISHED)  # it may have filled the disk
+            discard(self._disk, _UNFINISHED)  # The partial file may have filled the disk.
             raise
         return name
 
     def _drop(self, before: float) -> None:
-        """Remove the oldest segments: too many bytes, or followed by one that began before that time."""
+        """Delete the oldest history segments that exceed the total size limit or have expired.
+
+        A segment has expired if a later one started before the Unix time `before`.
+        """
         names = _names(self._disk)
         total = sum(self._disk.size(name) for name in names)
         young = next((at for at in range(len(names) - 1, 0, -1) if 0 < _began(names[at]) < before), 0)
@@ -235,9 +252,11 @@ class Files:
 
 
 class Archive:
-    """What the driver tells of each entry, on its way to the files: a chunk when a second has passed or there is much.
+    """Buffer that batches applied log entries into chunks and writes them to the history files.
 
-    A failure stops nothing: it is tried again, and when too much has come together that is left out."""
+    A chunk is written after one second, or earlier if it is large. Write failures are not fatal: the write is retried,
+    and the backlog is dropped if it grows too large.
+    """
 
     def __init__(self, disk: Disk, worker: Worker, index: int, limit: int, total: int) -> None:
         self._worker = worker
@@ -247,15 +266,15 @@ class Archive:
         self._at = self.files.at
         self._entries: list[Archived] = []
         self._chunks: deque[Chunk] = deque()
-        self._handed: deque[Chunk] = deque()  # the thread's, which takes out what it has written
+        self._handed: deque[Chunk] = deque()  # Owned by the worker thread, which removes written chunks.
         self._bytes = 0
         self._wanted = False
-        self._busy = 0  # jobs of the thread
+        self._busy = 0  # Number of pending worker jobs.
         self.due = float("inf")
         self.failure: OSError | None = None
 
     def add(self, index: int, command: bytes, replaced: tuple[Replaced, ...], at: float) -> None:
-        """The entry at `index` was applied. A replay of the journal tells what is known already."""
+        """Add an applied log entry to the history. Entries already recorded are ignored during log replay."""
         if index <= self.last:
             return
         self.last = index
@@ -266,34 +285,39 @@ class Archive:
             self._bytes += len(command) + before
 
     def skip(self, index: int) -> None:
-        """A snapshot was installed: what led to it is not known here."""
+        """Leave a gap in the history up to `index`, because a snapshot was installed."""
         if index > self.last:
             self._close_chunk()
             self.last = self._after = index
 
     def want(self) -> None:
-        """Let the next step write what there is."""
+        """Request that the next step write all buffered history to disk."""
         self._wanted = True
 
     def step(self, now: float) -> None:
-        """Hand over what is due. `due` is then when to come again."""
+        """Submit buffered history to the worker thread if it is due, and set `due` to the next deadline."""
         if self.last == self._after and not self._chunks and not self._handed:
             self._wanted, self.due = False, float("inf")
             if not self._busy:
-                self.written = self.last  # a hole counts as well: nobody may wait for what will never be written
+                self.written = self.last  # Count gaps as written, or waiters would block forever.
             return
         self.due = min(self.due, now + CHUNK_SECONDS)
         much = self._bytes >= CHUNK_BYTES and self.failure is None
         if self._bytes > BACKLOG_BYTES:
             self._forget()
         elif self._busy:
-            self.due = float("inf")  # the end of the job brings the next step
+            self.due = float("inf")  # Completion of the job triggers the next step.
         elif self._wanted or much or now >= self.due:
             self.write(sync=False)
 
     def write(self, *, sync: bool, then: Callable[[], None] | None = None) -> None:
-        """Hand all over to the thread, which does what an earlier job could not do first: a hole is what lies between
-        two chunks. `then` is called when it is done, or can never be; not when the disk is full, which passes."""
+        """Submit all buffered history to the worker thread.
+
+        Chunks left over from a failed job are written first, so that no gap appears.
+
+        Args:
+            then: Called after success or a permanent failure. Not called if the disk is full, which is temporary.
+        """
         self._close_chunk()
         self._handed.extend(self._chunks)
         self._chunks.clear()
@@ -313,13 +337,13 @@ class Archive:
         self._worker.submit(lambda: self.files.write(self._handed, sync=sync), done)
 
     def shed(self) -> None:
-        """The disk is full: the past is worth less than what is written now."""
+        """Delete old history to free space for new writes when the disk is full."""
         self._worker.submit(self.files.shed, self._note)
 
     def finish(self) -> None:
-        """The thread has ended in good order."""
+        """Write the remaining history synchronously after the worker thread has stopped cleanly."""
         self._close_chunk()
-        with contextlib.suppress(OSError):  # the journal tells it again
+        with contextlib.suppress(OSError):  # Log replay restores it.
             self.files.write(self._handed + self._chunks, sync=False)
 
     def _note(self, failure: BaseException | None) -> None:

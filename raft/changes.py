@@ -1,8 +1,4 @@
-"""What was applied, as followers of the log are told it in order: the last changes, for those who come late, and what
-is kept for each who does not read in time.
-
-Owns Change and Reset as the rest of the program sees them; refuses to keep anything on the disk (`archive.py` does),
-and to know what a change means."""
+"""In-memory subscriptions to applied database changes, and a buffer of recent changes for late subscribers."""
 
 from collections import deque
 from collections.abc import Set
@@ -22,9 +18,11 @@ WATCH_LIMIT = 4096
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What the entry at `index` wrote, and the events that it meant: the n-th of them is (index, n) everywhere.
+    """The keys written and the events emitted by the log entry at `index`.
 
-    `at`: when it was asked for, in seconds since the epoch, by the clock of the member that was asked."""
+    The n-th event is identified by (index, n) on every member. `at` is the Unix time of the request, by the clock of
+    the member that received it.
+    """
 
     index: int
     keys: tuple[Key, ...] = ()
@@ -34,13 +32,16 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Reset:
-    """Changes up to `index` are not told (a snapshot was installed, or the watcher was too slow): read again."""
+    """Notification that changes up to `index` were skipped, so the watcher must reread the database.
+
+    Sent after a snapshot is installed or when the watcher falls too far behind.
+    """
 
     index: int
 
 
 class Recent:
-    """The last changes, in the order of their indexes and without gaps."""
+    """Bounded buffer of the most recent database changes, in log index order and without gaps."""
 
     def __init__(self, index: int) -> None:
         self._changes: deque[Change] = deque()
@@ -56,7 +57,7 @@ class Recent:
         self._complete_since = index
 
     def since(self, index: int) -> tuple[Change, ...] | None:
-        """The changes behind `index`; None: some of them are not known here (a gap)."""
+        """Return the changes after log index `index`, or None if some of them are no longer buffered."""
         if index < self._complete_since:
             return None
         missing = self._changes[-1].index - index if self._changes else 0
@@ -64,7 +65,10 @@ class Recent:
 
 
 class Watch:
-    """Changes behind the moment of its entering, in order; Reset after a snapshot or when it was not read in time."""
+    """Subscription that yields, in order, the database changes applied after its context was entered.
+
+    Yields `Reset` after a snapshot install or when the subscriber falls too far behind.
+    """
 
     def __init__(self, watchers: set["Watch"], tables: frozenset[str]) -> None:
         self._watchers = watchers
@@ -73,7 +77,7 @@ class Watch:
         self._arrived = trio.Event()
 
     def add(self, change: Change | Reset, tables: Set[str]) -> None:
-        """Something happened to documents of `tables`."""
+        """Queue a change to `tables` for this subscriber, unless it only watches other tables."""
         if self._tables and isinstance(change, Change) and self._tables.isdisjoint(tables):
             return
         if len(self._news) >= WATCH_LIMIT or isinstance(change, Reset):

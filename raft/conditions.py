@@ -1,7 +1,8 @@
-"""Tasks that wait until something holds of a log.
+"""Let tasks wait for a predicate on the Raft state.
 
-Owns who is woken after a step; refuses to know what is waited for. Rejected: waking them all to look for themselves,
-which costs each write a turn of the loop for each of them and each step."""
+The predicates are evaluated centrally after each Raft step. Waking every task to check for itself would cost one event
+loop iteration per task and step.
+"""
 
 from collections.abc import Callable
 
@@ -11,13 +12,16 @@ Condition = Callable[[], bool]
 
 
 class Conditions:
-    """Those for which somebody waits."""
+    """Set of tasks that are each waiting for a predicate to become true."""
 
     def __init__(self) -> None:
         self._awaited: dict[trio.Event, Condition] = {}
 
     async def until(self, condition: Condition) -> None:
-        """Returns when a condition holds, without a checkpoint if it does already. Raises what it raises."""
+        """Wait until a predicate is true, propagating any exception that it raises.
+
+        There is no trio checkpoint if the predicate is already true.
+        """
         while not condition():
             self._awaited[woken := trio.Event()] = condition
             try:
@@ -26,10 +30,10 @@ class Conditions:
                 del self._awaited[woken]
 
     def look(self) -> None:
-        """Wakes those whose condition holds by now."""
+        """Wake the tasks whose predicate has become true."""
         for woken, condition in self._awaited.items():
             try:
                 if condition():
                     woken.set()
-            except Exception:  # It would end the log here. Its task asks again, and gets the error.
+            except Exception:  # Do not crash the Raft loop. The waiter re-evaluates and gets the error.
                 woken.set()

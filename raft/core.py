@@ -1,7 +1,9 @@
-"""pysyncobj's Raft as a thin subclass: terms, elections, check-quorum and the matching of logs are the library's.
+"""Adapter for pysyncobj, which provides terms, elections, check-quorum and log matching.
 
-The only place with its private names (version 0.3.17 exactly). The commit rule, apply and sends are ours; its threads,
-clock, poller, pickle, snapshots, callbacks and forwarding are never reached."""
+This is the only module that uses pysyncobj's private names, and it requires exactly version 0.3.17. It replaces the
+commit rule, applying entries and sending entries. The library's threads, clock, poller, pickling, snapshots, callbacks
+and request forwarding are never used.
+"""
 
 import _socket
 import random
@@ -19,38 +21,38 @@ from pysyncobj.transport import Transport
 from lxdnode.raft.journal import Journal, LogEntry
 from lxdnode.raft.transaction import Members
 
-# Importing pysyncobj puts a function for Windows in the place of socket.inet_ntop, on every system: whoever reads
-# addresses in this process (netlink) would break.
+# Importing pysyncobj replaces socket.inet_ntop with a Windows fallback on every platform, which breaks address parsing
+# (netlink) in this process.
 socket.inet_ntop = _socket.inet_ntop
 
 HEARTBEAT = 0.1
 ELECTION_MIN, ELECTION_MAX = 0.7, 1.2
 
-MESSAGE_BYTES = 256 * 1024  # of entries in one append; a single entry may be larger
-EARLY_BYTES = 16 * 1024  # a larger append goes to a member without a vote only when its first entry is committed
-APPLY_BYTES = 64 * 1024  # of entries applied in one step: some 2 ms
-FLIGHT_BYTES = 2 * 1024 * 1024  # of entries sent to one follower and not yet answered
-LAG, STUCK = 10, 100  # heartbeats after which a committed entry must be on a disk that keeps up, or on any at all
+MESSAGE_BYTES = 256 * 1024  # Entry bytes per AppendEntries message. A single entry may be larger.
+EARLY_BYTES = 16 * 1024  # Larger batches are sent to learners only once their first entry is committed.
+APPLY_BYTES = 64 * 1024  # Entry bytes applied per step (about 2 ms).
+FLIGHT_BYTES = 2 * 1024 * 1024  # Maximum unacknowledged entry bytes per follower.
+LAG, STUCK = 10, 100  # Heartbeats after which a member without a committed entry is lagging, or stuck.
 
 Message = dict[str, Any]
 
-node_of = cache(Node)  # one object a member: the library's tables find the same object without comparing ids
+node_of = cache(Node)  # One object per member, so the library's dict lookups match by identity.
 
 
 class _NoPickle:
-    """Stands where the library finds its pickle: nothing of ours may ever get there."""
+    """Replacement for pysyncobj's pickle module that raises on any use."""
 
     def __getattr__(self, name: str) -> NoReturn:
         raise RuntimeError(f"pysyncobj tried to use pickle.{name}")
 
 
 class _Clock:
-    """The library's clock stands still during a step: every core is told the time when its step begins."""
+    """Clock seen by pysyncobj. It is set at the start of each Raft step and does not advance during it."""
 
     now = 0.0
 
 
-# The seams of the library are names of its module (raft/DESIGN.md, "The library").
+# Patch the library's module-level names (raft/DESIGN.md).
 syncobj.pickle = _NoPickle()
 syncobj.monotonicTime = lambda: _Clock.now
 syncobj.createJournal = lambda journal: journal
@@ -60,18 +62,18 @@ syncobj.PIPE_NOTIFIER_ENABLED = False
 
 class _NullPoller:
     def poll(self, timeout: float) -> None:
-        """Sockets are the transport's."""
+        """Do nothing: the transport polls its own sockets."""
 
 
 class _NullSerializer:
-    """Snapshots are ours: the library asks at each tick whether one is being written, and is told no."""
+    """Stub for pysyncobj's snapshot serializer that always reports that no snapshot is being written."""
 
     def checkSerializing(self) -> tuple[int, None]:
         return SERIALIZER_STATE.NOT_SERIALIZING, None
 
 
 class _Outlet(Transport):  # type: ignore[misc]
-    """What the library sends goes to the guard."""
+    """pysyncobj transport that passes outgoing messages to a callback instead of the network."""
 
     def __init__(self, send: Callable[[int, Message], None]) -> None:
         super().__init__(None, None, None)
@@ -98,9 +100,12 @@ def _configuration(journal: Journal) -> SyncObjConf:
 
 
 class Core(syncobj.SyncObj):  # type: ignore[misc]
-    """One member's Raft. `send` gets what it wants to send, `apply` the committed entries in order.
+    """Raft consensus state of one member, built on pysyncobj.
 
-    `apply(index, command)` gives False for an entry that cannot be applied here; it is offered again at each tick.
+    Args:
+        send: Called with each outgoing message.
+        apply: Called with the index and command of each committed entry, in order. Returns False if this member cannot
+            apply the entry, which is then retried on every tick.
     """
 
     def __init__(
@@ -114,14 +119,14 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
         off: Collection[str] = (),
     ) -> None:
         self._journal = journal
-        self._found = journal.commit  # the first tick applies so far: nobody may act on an older state
+        self._found = journal.commit  # The first tick applies up to here, so no caller sees older state.
         self._randomness = randomness
         self._apply_entry = apply
         self._off = off
         self._send_message = send
         self._flight: dict[int, deque[tuple[int, int]]] = {}
         self._told: dict[int, tuple[int, int]] = {}
-        self._commits = deque([(-1, 0)] * STUCK, maxlen=STUCK)  # at the last heartbeats, each with its term
+        self._commits = deque([(-1, 0)] * STUCK, maxlen=STUCK)  # (term, commit index) at recent heartbeats.
         self.behind: set[int] = set()
         self.round = 0
         _Clock.now = now
@@ -130,7 +135,7 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
         self._SyncObj__raftLastApplied = applied
         self.configure(journal.members)
 
-    # What the driver asks.
+    # Queries.
 
     @property
     def is_leader(self) -> bool:
@@ -138,7 +143,7 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
 
     @property
     def leader(self) -> int | None:
-        """The member that leads the current term, as far as it was heard lately."""
+        """ID of the current term's leader, or None if no leader was heard from recently."""
         node = self._getLeader()
         return node.id if node is not None else None
 
@@ -152,34 +157,43 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
 
     @property
     def commit(self) -> int:
-        """Up to where the log is known to be committed."""
+        """Highest log index known to be committed."""
         return self._journal.commit
 
     @property
     def established(self) -> bool:
-        """Whether this leader has committed an entry of its own term: only then does it know what is committed."""
+        """Whether this member is the leader and has committed an entry in its own term.
+
+        Only then is its commit index known to be up to date.
+        """
         return self.is_leader and self._journal.term_at(self.commit) == self.term
 
     @property
     def alone(self) -> bool:
-        """Whether nobody else votes."""
+        """Whether the cluster has no voters other than this member."""
         return not self._SyncObj__otherNodes
 
     def match(self, member: int) -> int:
-        """The last index known to be durable at a member, as leader."""
+        """Return the highest log index known to be on a member's disk (Raft's matchIndex). Leader only."""
         if member == self._journal.identity.member:
             return self._journal.durable
         return int(self._SyncObj__raftMatchIndex.get(node_of(member), 0))
 
     def keeps_up(self, member: int) -> bool:
-        """As leader: whether a member has on its disk what was committed a second ago, or when this one began to lead.
-        One whose disk is full has not, however little that is: with a vote it would hold up every commit."""
+        """Return whether a member has persisted all entries that were committed a second ago. Leader only.
+
+        If this leader was elected less than a second ago, the commit index at its election is used. A member with a
+        full disk fails this check however small its lag, since as a voter it would stall commits.
+        """
         recent = list(self._commits)[-LAG:]
         known = next((index for term, index in recent if term == self.term), self.commit)
         return self.match(member) >= known
 
     def is_stuck(self, member: int) -> bool:
-        """As leader: whether a member lacks on its disk what was committed ten seconds ago: its vote is of no use."""
+        """Return whether a member has not persisted entries committed ten seconds ago. Leader only.
+
+        Such a member does not help to form a quorum.
+        """
         term, index = self._commits[0]
         return term == self.term and self.match(member) < index
 
@@ -192,58 +206,64 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
     def election_at(self) -> float:
         return float(self._SyncObj__raftElectionDeadline)
 
-    # What the driver tells.
+    # Commands.
 
     def tick(self, now: float) -> None:
-        """Time has come to `now`: campaign, commit, apply, fall back, send heartbeats, whatever is due."""
+        """Advance the Raft clock to `now` and run what is due: election, commit, apply, step-down or heartbeat."""
         _Clock.now = now
         led = self.is_leader
         if not led:
-            self._flight.clear()  # those entries may be cut, and then no answer ever lands them
+            self._flight.clear()  # Those entries may be truncated and never acknowledged.
             self.behind.clear()
         self.doTick(0)
         if led and not self.is_leader:
-            self.postpone_election(now)  # else its deadline is from long ago and it campaigns at once
+            self.postpone_election(now)  # Otherwise the stale deadline triggers an election at once.
 
     def receive(self, now: float, member: int, message: Message) -> None:
-        """A message that the guard let through."""
+        """Pass a validated Raft message from another member to pysyncobj."""
         _Clock.now = now
         self._SyncObj__onMessageReceived(node_of(member), message)
 
     def propose(self, command: bytes) -> None:
-        """As leader: append an entry. The library gives it to `Journal.add`, and the driver's next sync to the disk."""
+        """Append an entry to the in-memory Raft log; the next sync persists it. Leader only."""
         self._applyCommand(command, None)
         self._checkCommandsToApply()
 
     def adopt_term(self, term: int) -> None:
-        """Become a follower of a newer term without a vote in it: a request by a log that is behind every other."""
+        """Become a follower in a newer term without voting in it.
+
+        Implemented by feeding pysyncobj a fake vote request from a candidate whose log is too old to win.
+        """
         request = {"type": "request_vote", "term": term, "last_log_term": -1, "last_log_index": 0}
         self._SyncObj__onMessageReceived(node_of(0), request)
 
     def resign(self) -> None:
-        """Stop leading this term: this member lost its vote."""
+        """Step down as leader, for example because this member is no longer a voter."""
         self._SyncObj__setState(0)
         self._SyncObj__raftLeader = None
 
     def forget_leader(self) -> None:
-        """As follower: the leader of this term is silent."""
+        """Clear the known leader after it has stopped sending heartbeats. Follower only."""
         self._SyncObj__raftLeader = None
 
     def campaign(self) -> None:
-        """Let the next tick stand for election."""
+        """Start an election on the next tick."""
         self._SyncObj__raftElectionDeadline = -1.0
 
     def postpone_election(self, now: float) -> None:
         self._SyncObj__raftElectionDeadline = now + self._SyncObj__generateRaftTimeout()
 
     def forgive(self, delay: float) -> None:
-        """The step comes late by `delay`: nobody is blamed for what may lie unread in the sockets."""
+        """Extend the election and peer timeouts by `delay` seconds after a local event loop stall.
+
+        Messages from the peers may still be waiting unread in the sockets.
+        """
         self._SyncObj__raftElectionDeadline += delay
         for node in self._SyncObj__lastResponseTime:
             self._SyncObj__lastResponseTime[node] += delay
 
     def connect(self, member: int, *, up: bool) -> None:
-        """A link came or went. What was in flight on the old one is sent again."""
+        """Record that a peer connected or disconnected. Entries in flight on the old connection are resent."""
         node = node_of(member)
         nodes: set[Node] = self._SyncObj__connectedNodes
         (nodes.add if up else nodes.discard)(node)
@@ -253,7 +273,7 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
             self._SyncObj__raftNextIndex[node] = self.match(member) + 1
 
     def configure(self, members: Members) -> None:
-        """These are the members from now on; only `voters` count, the others receive the log."""
+        """Set the cluster membership. Voters count toward quorum; learners only receive the log."""
         own = self._journal.identity.member
         voters = {node_of(member) for member in members.voters if member != own}
         learners = {node_of(member) for member in members.learners if member != own}
@@ -272,46 +292,46 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
         self._SyncObj__readonlyNodes = learners
 
     def install(self, index: int) -> None:
-        """The state is now a snapshot's at `index`; the journal was aligned with it."""
+        """Set the applied index after a snapshot was installed and the log was aligned with it."""
         self._SyncObj__raftLastApplied = index
 
     def follow_commit(self, index: int) -> None:
-        """As follower: the leader has committed what both logs have in common up to `index`."""
+        """Advance the commit index to an entry that the leader has committed and both logs share. Follower only."""
         self._journal.commit = max(self.commit, index)
 
     def take_back(self, member: int, index: int) -> None:
-        """As leader: a learner has no more than the entries up to `index`."""
+        """Lower a learner's match index to at most `index`. Leader only."""
         node = node_of(member)
         self._SyncObj__raftMatchIndex[node] = min(self.match(member), index)
 
     def set_next(self, member: int, index: int) -> None:
-        """As leader: go on sending at `index`; nothing sent before counts as in flight."""
+        """Set the next log index to send to a member, and clear its in-flight entries. Leader only."""
         self._SyncObj__raftNextIndex[node_of(member)] = index
         self._flight.pop(member, None)
 
     def set_next_ahead(self, member: int, index: int) -> None:
-        """As leader: go on sending at `index`; what was sent stays in flight."""
+        """Set the next log index to send to a member, keeping its in-flight entries. Leader only."""
         self._SyncObj__raftNextIndex[node_of(member)] = index
 
     def landed(self, member: int) -> None:
-        """As leader: forget what is in flight up to what the member has answered."""
+        """Stop counting the entries that a member has acknowledged as in flight. Leader only."""
         flight = self._flight.get(member)
         while flight and flight[0][0] <= self.match(member):
             flight.popleft()
 
-    # What is overridden.
+    # Overrides of pysyncobj internals.
 
     def _SyncObj__generateRaftTimeout(self) -> float:
         return self._randomness.uniform(ELECTION_MIN, ELECTION_MAX)
 
     @property
     def _SyncObj__raftCommitIndex(self) -> int:
-        """The library finds all committed whenever it looks, so that it never counts by its own rule."""
+        """Report the whole log as committed, so that pysyncobj never runs its own commit rule."""
         return self._journal.last
 
     @_SyncObj__raftCommitIndex.setter
     def _SyncObj__raftCommitIndex(self, index: int) -> None:
-        """What it makes of a leader's commit index is not used either."""
+        """Ignore pysyncobj's updates to the commit index."""
 
     def _SyncObj__applyLogEntries(self) -> bool:
         if self.is_leader:
@@ -323,12 +343,15 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
                 break
             self._SyncObj__raftLastApplied = index
             if size >= APPLY_BYTES and index >= self._found:
-                break  # the rest comes in the next steps: who catches up stays responsive
+                break  # Apply the rest in later steps, to stay responsive while catching up.
         return False
 
     def _count_commit(self) -> None:
-        """Paper 5.3 and 5.4.2: committed is what a majority of the voters has on its disks, up to an entry of this
-        leader's own term. An older one alone may be there and still be overwritten, by a leader that never had it."""
+        """Advance the commit index to the highest entry that a majority of voters has persisted.
+
+        The entry must be from the leader's own term (Raft paper, 5.3 and 5.4.2). An older entry can be on a majority
+        and still be overwritten by a leader that never received it.
+        """
         journal, match = self._journal, self._SyncObj__raftMatchIndex
         own = journal.durable if "own_entries_are_durable" not in self._off else journal.last
         held = sorted([own, *(match[node] for node in self._SyncObj__otherNodes)], reverse=True)
@@ -337,14 +360,16 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
             journal.commit = index
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        """The heartbeat: everybody gets a message."""
+        """Send a heartbeat to every connected member."""
         self._SyncObj__newAppendEntriesTime = _Clock.now + HEARTBEAT
         self._commits.append((self.term, self.commit))
         self._send_appends(everybody=True)
 
     def send_appends(self, *, patient: bool) -> None:
-        """As leader: tell those who do not know it yet of new entries and commit index, and voters of a new read round;
-        when `patient`, nobody of a commit index alone."""
+        """Send new entries, the commit index and the read round to members that lack them. Leader only.
+
+        Read rounds go to voters only. With `patient`, no message is sent just to update the commit index.
+        """
         self._send_appends(everybody=False, patient=patient)
 
     def _send_appends(self, *, everybody: bool, patient: bool = False) -> None:
@@ -352,7 +377,7 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
         for node in voters | self._SyncObj__readonlyNodes:
             if node not in self._SyncObj__connectedNodes:
                 continue
-            news = (self.commit, self.round if node in voters else 0)  # only voters confirm a read
+            news = (self.commit, self.round if node in voters else 0)  # Only voters confirm reads.
             told = self._told.get(node.id)
             asks = everybody or told is None or told[1] != news[1]
             sent = self._send_entries(node.id, asks)
@@ -388,13 +413,16 @@ class Core(syncobj.SyncObj):  # type: ignore[misc]
         return entries, size
 
     def _send_append(self, member: int, entries: list[LogEntry], asks: bool) -> None:
-        """Without `asks`, an answer is wanted only when more is durable than was answered before."""
+        """Send one AppendEntries message to a member.
+
+        Unless `asks` is set, the member only needs to reply if it has persisted more entries since its last reply.
+        """
         message: Message = {"type": "append_entries", "term": self.term, "commit_index": self.commit, "asks": asks}
         previous = self.next_of(member) - 1
         if previous >= self._journal.base:
             term = self._journal.term_at(previous)
             message |= {"entries": entries, "prevLogIdx": previous, "prevLogTerm": term}
             self.behind.discard(member)
-        else:  # it needs a snapshot; this keeps it from standing for election meanwhile
+        else:  # The member needs a snapshot. The empty heartbeat stops it from starting an election.
             self.behind.add(member)
         self._send_message(member, message)

@@ -1,6 +1,4 @@
-"""The few things that journal and snapshots ask of a directory, so that the simulation can lose power in between.
-
-Owns durability (what is synced when); refuses to know what the files hold."""
+"""File operations used by the Raft log and snapshots, behind an interface that lets tests simulate power loss."""
 
 import contextlib
 import errno
@@ -14,7 +12,7 @@ from lxdnode.raft.framing import Damaged
 
 
 class Disk(Protocol):
-    """A directory of append-only files. What was neither synced nor published may be gone or torn after a power cut."""
+    """A directory of append-only files. Data that was not synced may be lost or torn by a power failure."""
 
     def names(self) -> list[str]: ...
     def size(self, name: str) -> int: ...
@@ -23,30 +21,33 @@ class Disk(Protocol):
     def truncate(self, name: str, size: int) -> None: ...
     def sync(self, name: str) -> None: ...
     def renew(self, name: str, start: int, data: bytes) -> None:
-        """Make durable what a start found at an offset, and the names of all files.
+        """Rewrite and sync data that was read at startup from offset `start`, then sync the directory.
 
-        Written once more in its place: a process that was killed leaves it in the page cache, where after a failed sync
-        it counts as written, so that another sync would pass it over. Nor can it be read again: the kernel may have
-        dropped it."""
+        A killed process may have left the data only in the page cache. After a failed fsync those pages are marked
+        clean, so another fsync alone would skip them. The caller supplies the data because the kernel may have evicted
+        the pages since they were read.
+        """
 
     def publish(self, name: str, target: str) -> None:
-        """Sync the file, give it the name `target` in place of what had it, and sync the directory."""
+        """Sync a file, atomically rename it to `target`, and sync the directory."""
 
     def release(self, name: str) -> None:
-        """Nothing more is written to the file: it need not be held open."""
+        """Close the cached descriptor of a file that will no longer be written."""
 
     def remove(self, name: str) -> None: ...
     def close(self) -> None: ...
 
 
 def is_full(failure: BaseException | None) -> bool:
-    """Whether something failed for want of room, which may come back."""
+    """Return whether an exception means that the disk is full (ENOSPC or EDQUOT)."""
     return isinstance(failure, OSError) and failure.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 def discard(disk: Disk, name: str) -> bool:
-    """Remove a file that is in nobody's way. One that cannot be removed (some file systems need room for that) goes
-    with the next: False."""
+    """Try to delete an obsolete file, and return whether that succeeded.
+
+    Some file systems need free space to delete a file. A later cleanup retries.
+    """
     try:
         disk.remove(name)
     except OSError:
@@ -55,23 +56,29 @@ def discard(disk: Disk, name: str) -> bool:
 
 
 def read_needed(disk: Disk, name: str) -> bytes:
-    """A whole file that a start needs. Damaged when the disk gives an error for it, as most do for what rots there."""
+    """Read a whole file that is required at startup.
+
+    Raises:
+        Damaged: The read failed with EIO, which is how most disks report corruption.
+    """
     try:
         return disk.read(name)
     except OSError as error:
         if error.errno != errno.EIO:
             raise
         raise Damaged(
-            f"{name} cannot be read any more ({error.strerror}): remove this member from the cluster and join again; "
-            "when no other member is left, restore a backup"
+            f"Cannot read {name} ({error.strerror}): remove this member from the cluster and join again; if "
+            "no other member is left, restore a backup"
         ) from error
 
 
 class Tail:
-    """The end of a file that grows by whole writes.
+    """Appender that keeps partial writes from ending up in the middle of a file.
 
-    What a crash or a failed write left behind `size` is cut off before anything follows it; while that fails nothing is
-    written. So only the end of a file is ever torn, and whoever reads it can tell that from damage."""
+    Bytes left beyond `size` by a crash or failed write are truncated before the next append, and nothing is appended
+    until that succeeds. Only the end of a file can therefore be torn, which lets readers tell a torn write from
+    corruption.
+    """
 
     def __init__(self, disk: Disk, name: str, size: int, *, torn: bool = False) -> None:
         self._disk = disk
@@ -80,7 +87,11 @@ class Tail:
         self._torn = torn
 
     def append(self, data: bytes, *, sync: bool) -> None:
-        """OSError: nothing was added, and the same may be tried again."""
+        """Append data to the file, first truncating any earlier partial write.
+
+        Raises:
+            OSError: The data does not count as written, and the call can be retried.
+        """
         self.trim()
         self._torn = True
         self._disk.append(self.name, data)
@@ -96,12 +107,20 @@ class Tail:
 
 
 class Directory:
-    """A real directory, held by descriptor: it may be renamed while it is in use (a joiner's `raft.new`)."""
+    """`Disk` backed by a real directory.
+
+    The directory is held by descriptor, so it can be renamed while in use (as `raft.new` is during a join).
+    """
 
     def __init__(self, path: Path, *, sync: bool = True) -> None:
-        """Raises BlockingIOError while another process, or another Directory of this one, has it open.
+        """Open and lock the directory, creating it if necessary.
 
-        Without `sync` a power cut loses what was written: for tests, which must find that."""
+        Args:
+            sync: If False, skip fsync. Used by tests that must detect data loss after a power failure.
+
+        Raises:
+            BlockingIOError: The directory is already locked, by this or another process.
+        """
         if not path.exists():
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
             _sync_names(path.parent)
@@ -116,13 +135,14 @@ class Directory:
 
     @property
     def free(self) -> int:
-        """Bytes that this process can still write to the file system; endless for one that tells no size."""
+        """Bytes that this process can still write to the file system, or `sys.maxsize` if it reports no size."""
         found = os.statvfs(self._directory)
-        withheld = min(4096, found.f_blocks // 50)  # ext4 calls these blocks free, and does not give them even to root
+        # ext4 reports these blocks as free but withholds them even from root.
+        withheld = min(4096, found.f_blocks // 50)
         return max(found.f_bavail, found.f_bfree - withheld) * found.f_frsize if found.f_blocks else sys.maxsize
 
     def names(self) -> list[str]:
-        # A descriptor has one position: threads that list the same one miss names, or get them twice.
+        # Use a new descriptor: threads that share one also share its offset, and would miss or repeat names.
         descriptor = os.open(".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=self._directory)
         try:
             return os.listdir(descriptor)  # noqa: PTH208 - of a descriptor

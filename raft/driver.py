@@ -1,7 +1,9 @@
-"""One member of the cluster as a synchronous machine: messages, finished disk work and the time in, messages out.
+"""Synchronous Raft state machine of one member, without network I/O or a clock of its own.
 
-`step` has no await and no clock but the one given: trio runs it in the daemon, the simulation on a virtual clock. It
-wires the parts together and owns their order; each rule is in the part that has its name."""
+Its inputs are messages, completed disk jobs and the current time; its output is messages. The daemon calls `step` from
+trio, and the simulation calls it with a virtual clock. This module only connects the Raft components and orders their
+calls.
+"""
 
 import random
 from collections import deque
@@ -27,18 +29,25 @@ from lxdnode.raft.transaction import LEVEL, level_of, unpack
 from lxdnode.raft.transfer import Receiver
 from lxdnode.raft.worker import Worker
 
-LATE = 0.2  # a step so much behind its time forgives the others the same delay
-GRACE = 1.0  # a member that awaits links, as at its start, says only so much later that there is no majority
-IDLE_COMMIT = 1.0  # a commit index that nothing else carries to the disk is written after so long
+LATE = 0.2  # If a step runs this many seconds late, peer timeouts are extended by the delay.
+GRACE = 1.0  # Seconds to wait for peer connections (e.g. at startup) before reporting loss of quorum.
+IDLE_COMMIT = 1.0  # Seconds before a new commit index is written to disk on its own.
 DISK_RETRY = 1.0
-UNCOMMITTED = 256, SEGMENT_LIMIT // 2  # entries, and their bytes, that a leader appends and no majority has yet
+UNCOMMITTED = 256, SEGMENT_LIMIT // 2  # Maximum uncommitted entries, and bytes, in a leader's log.
 
 RAFT_MESSAGES = ("append_entries", "next_node_idx", "request_vote", "response_vote", "stale")
 
 
 class Driver:
-    """Opens what is on the disk. `inbox` takes (member, message); `deliver` gets what is to be sent; `news` what was
-    applied. Raises Damaged when the disk cannot be trusted, and whatever ended its disk work."""
+    """Raft state machine of one member, loaded from disk and advanced by calling `step`.
+
+    Incoming (member, message) pairs are appended to `inbox`, outgoing messages are passed to `deliver`, and applied
+    changes appear in `news`.
+
+    Raises:
+        Damaged: The files on disk are corrupt.
+        OSError: A disk job failed fatally.
+    """
 
     def __init__(
         self,
@@ -54,8 +63,13 @@ class Driver:
         clock: Callable[[], float] = lambda: 0.0,
         bookmark: Bookmark | None = None,
     ) -> None:
-        """`copy_until`: the log is a copy in the place of a lost one; before it holds this index it neither stands
-        nor votes. `clock` is the wall clock, which decides nothing: it is compared with the others'."""
+        """Load the Raft log and the latest snapshot from disk.
+
+        Args:
+            copy_until: When a lost log is being resynchronized, the index it must reach before this member may vote or
+                stand for election.
+            clock: Wall clock, used only to measure clock skew between members.
+        """
         self._disk = disk
         self._off = off
         self._deliver = deliver
@@ -98,7 +112,7 @@ class Driver:
         self._handlers = self._table_of_handlers()
         self._write(FOUND)
         if self.journal.members.voters == (own,):
-            self.core.campaign()  # nobody else could lead
+            self.core.campaign()  # The only voter need not wait for an election timeout.
 
     def _load_snapshot(self) -> tuple[State, int]:
         found = snapshot.load(self._disk, self.journal)
@@ -110,10 +124,10 @@ class Driver:
         snapshot.remove_others(self._disk, name)
         return state, head.index
 
-    # The step.
+    # Main loop step.
 
     def step(self, now: float) -> float:
-        """Do all that can be done at `now`; gives the time of the next step if nothing arrives before."""
+        """Process all pending Raft work, and return the time of the next step if no input arrives earlier."""
         self._forgive_lateness(now)
         self.removals.count(now - self._now)
         self._now = now
@@ -125,7 +139,7 @@ class Driver:
         self.election.check(now, self.connected)
         self.core.tick(now)
         if self.halt.is_on and self.core.is_leader:
-            self.core.resign()  # one that applies must lead: changes of members and the state for others hang on it
+            self.core.resign()  # The leader must apply entries: membership changes and snapshots depend on it.
         self._configure()
         if self.removals.renew(self.state):
             for member in self.connected:
@@ -133,7 +147,8 @@ class Driver:
         self._propose(now)
         self.reads.step(now)
         if self.core.is_leader:
-            # Who got an answer may write again at once: then the commit index goes with that, else with the next step.
+            # A client that just got a result may write again at once. The commit index is then sent with that write, or
+            # otherwise in the next step.
             self.core.send_appends(patient=self.proposals.answered)
         self.guard.acknowledge()
         self.archive.step(now)
@@ -151,7 +166,7 @@ class Driver:
 
     def _next_step(self, now: float) -> float:
         due = self.core.heartbeat_at() if self.core.is_leader else self.core.election_at()
-        if self.proposals.answered and self.connected:  # the commit index is still to be sent
+        if self.proposals.answered and self.connected:  # The commit index has not been sent yet.
             due = now
         if self.proposals.waiting or self.reads.pending or self.proposals.paused or self.core.behind & self.connected:
             due = min(due, now + 0.05)
@@ -164,10 +179,10 @@ class Driver:
 
     def _handle(self, member: int, message: Message) -> None:
         if self.removals.tell(self.state, member) or not self.removals.lets_speak(member, message["type"]):
-            return  # its link may be from before: whoever is believed here can write into every document
+            return  # The connection may predate the removal, and any accepted peer can write to the whole database.
         self.liveness.hear(member, self._now)
         handler = self._handlers.get(message["type"])
-        if handler is not None:  # else it is from a newer version, which does not count on an answer
+        if handler is not None:  # Unknown types come from newer versions, which expect no reply.
             handler(member, message)
 
     def _table_of_handlers(self) -> dict[str, Callable[[int, Message], None]]:
@@ -189,12 +204,15 @@ class Driver:
         }
 
     def _handle_forwarded(self, member: int, message: Message) -> None:
-        """While nothing is committed they would pile up here; who waits for them sends them again."""
+        """Accept transactions forwarded by a follower, unless the disk or the uncommitted log is full.
+
+        They would otherwise pile up in memory. The follower resends dropped transactions.
+        """
         if not self.disk_full and self._has_room:
             self.proposals.on_forwarded(member, message["transactions"], self.state)
 
     def _handle_snapshot(self, member: int, message: Message) -> None:
-        """Only the leader of a term sends one in it."""
+        """Accept a snapshot chunk if it is from the current term, in which only the leader sends snapshots."""
         if message["term"] == self.core.term:
             self.receiver.on_chunk(member, message)
 
@@ -223,15 +241,18 @@ class Driver:
 
     @property
     def _has_room(self) -> bool:
-        """Whether a leader may append more: while the disks of the others are full, its log would grow without end."""
+        """Whether the leader's uncommitted entries are below the limit, so that it may append more.
+
+        Without the limit, the log would grow indefinitely while the followers' disks are full.
+        """
         waiting = self.journal.entries(self.core.commit + 1, self.journal.last)
         count, size = UNCOMMITTED
         return len(waiting) < count and sum(len(command) for command, _, _ in waiting) < size
 
-    # Out.
+    # Outgoing messages.
 
     def _emit(self, member: int, message: Message) -> None:
-        """What pysyncobj sends."""
+        """Handle an outgoing message from pysyncobj."""
         if message["type"] == "request_vote":
             self.election.stamp(message)
         self.guard.emit(member, message)
@@ -244,10 +265,13 @@ class Driver:
         self._outbox.append((member, message))
 
     def _flush(self) -> None:
-        """Nothing leaves before term and vote are durable; entries may, since only durable ones are counted."""
+        """Send queued Raft messages, but only once the current term and vote are on disk.
+
+        Log entries may be sent before they are synced, because only durable entries count toward a commit.
+        """
         if not self.journal.settled and "votes_are_durable" not in self._off:
             if self.disk_full or len(self._outbox) > 1000:
-                self._outbox.clear()  # it may last; everything is said again
+                self._outbox.clear()  # This may take long, and all messages are resent anyway.
             return
         farewells = [(member, {"type": "removed", "term": self.core.term}) for member in self.removals.farewells()]
         outbox, self._outbox = self._outbox + farewells, []
@@ -256,15 +280,15 @@ class Driver:
                 self._deliver(member, message)
 
     def link(self, member: int, *, up: bool) -> None:
-        """A link to a member came or went (a new one in place of an old one: went, then came)."""
+        """Handle a peer connecting or disconnecting. A replaced connection is reported as down, then up."""
         (self.connected.add if up else self.connected.discard)(member)
         self.core.connect(member, up=up)
         self.liveness.forget_link(member)
         self.proposals.forget_link(member)
         self.snapshots.sender.interrupt(member)
         self.reads.forget(member)
-        # Nor is a question answered that is still unread: who has started anew would take it for the answer to a later
-        # one, and read what is old.
+        # Also drop the peer's unread barrier requests. After a restart, it could mistake the reply for that of a later
+        # request and read stale data.
         unread = [(one, message) for one, message in self.inbox if (one, message.get("type")) != (member, "barrier")]
         self.inbox = deque(unread)
         self.missing = self._find_missing()
@@ -275,9 +299,9 @@ class Driver:
 
     def _greet(self, member: int) -> None:
         if not self.removals.tell(self.state, member):
-            self._deliver(member, self.removals.greeting)  # not by the outbox, which a full disk empties
+            self._deliver(member, self.removals.greeting)  # Bypass the outbox, which is cleared when the disk is full.
 
-    # Apply.
+    # Applying entries.
 
     def _apply(self, index: int, command: bytes) -> bool:
         if level_of(command) > LEVEL:
@@ -298,7 +322,7 @@ class Driver:
         self.news.append(change)
 
     def _configure(self) -> None:
-        """The newest configuration in the log is in force, committed or not."""
+        """Activate the newest membership configuration in the log, even if it is not yet committed."""
         members = self.journal.members
         if members is self._members:
             return
@@ -312,15 +336,18 @@ class Driver:
         if self.core.is_leader and self.identity.member not in members.voters:
             self.core.resign()
 
-    # Members that are no more.
+    # Removed and unreachable members.
 
     def _on_removed(self, member: int) -> None:
         if member in self.journal.members:
             self.halt.remove()
 
     def _find_missing(self) -> tuple[int, ...]:
-        """The voters that cannot be reached, when that leaves no majority; else empty. One removed reaches nobody. One
-        without a vote does not count while it has the leader, which does: its other links may be on their way."""
+        """Return the unreachable voters if quorum is lost, otherwise an empty tuple.
+
+        For a removed member, all other voters are unreachable. A learner that is connected to the leader reports none,
+        because its other connections may still be opening.
+        """
         voters = self.journal.members.voters
         if self.identity.member not in voters and self.core.leader in self.connected and not self.halt.removed:
             return ()
@@ -331,11 +358,14 @@ class Driver:
 
     @property
     def is_unconfirmable(self) -> bool:
-        """Whether no barrier can pass for now. The only voter needs an entry of its own term on its disk."""
+        """Whether linearizable read barriers currently cannot succeed.
+
+        This includes a sole voter with a full disk, which must first persist an entry in its own term.
+        """
         is_stuck = self.disk_full and self.core.alone and not self.core.established
         return bool(self.missing) or self.halt.is_on or is_stuck
 
-    # Disk.
+    # Disk writes.
 
     def _sync(self, now: float) -> None:
         if self._syncing is not None:
@@ -349,7 +379,7 @@ class Driver:
             self._write(self._syncing)
 
     def finish(self) -> None:
-        """The threads have ended in good order: write what is left, so that a restart knows all that is committed."""
+        """Write the pending log entries and commit index after the worker threads have stopped cleanly."""
         if self._syncing is None and (self.journal.pending or self.journal.commit_pending):
             self._segments.write(self.journal.take())
         self.archive.finish()
@@ -363,25 +393,25 @@ class Driver:
             self._on_full_disk()
             return
         if failure is not None and not full and "failed_syncs_end" not in self._off:
-            raise failure  # what a failed sync left behind is unknown: nothing more may be acknowledged
+            raise failure  # The file's state after a failed sync is unknown, so acknowledge nothing more.
         self.disk_full, self._syncing, self._synced_at = False, None, self._now
         self.journal.complete()
 
     def _on_full_disk(self) -> None:
-        """Take no more transactions, let another lead, give up some of the history, and try again."""
+        """Handle a full disk: reject transactions, transfer leadership, delete old history and schedule a retry."""
         self.disk_full, self._retry_sync_at = True, self._now + DISK_RETRY
         self.archive.shed()
         self.election.hand_over(self._now, self.connected)
         if self.core.alone:
             self.proposals.fail_all(Full())
-            self.journal.commit = max(self.journal.commit, self._unopposed)  # no entry of the new term will do it
+            self.journal.commit = max(self.journal.commit, self._unopposed)  # No entry can be written in the new term.
         else:
             self.proposals.fail_unproposed(Full())
 
     # Snapshots.
 
     def _install(self, member: int, head: SnapshotHead, state: State) -> None:
-        """A leader's snapshot is on this disk: take its state, unless this one is newer already."""
+        """Install a snapshot received from the leader, unless the local state is already at least as new."""
         if head.index > self.core.applied:
             self.snapshots.abandon()
             self.journal.align(head.index, head.term, head.members)
@@ -395,6 +425,6 @@ class Driver:
             self.snapshots.forget_log(head.index)
             self.snapshots.remove_old()
             self.proposals.look_up(state)
-        index = min(self.journal.commit, self.journal.durable)  # every leader to come has that much
+        index = min(self.journal.commit, self.journal.durable)  # Every future leader has these entries.
         answer = {"next_node_idx": index + 1, "success": True, "reset": False, "term": self.core.term, "round": 0}
         self._post(member, {"type": "next_node_idx", **answer})

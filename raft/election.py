@@ -1,6 +1,7 @@
-"""When this member may stand for election: pre-vote, who may never, and the hand-over of the lead.
+"""Pre-vote, candidate eligibility and leadership transfer.
 
-Owns the moment of a candidacy; the election itself is pysyncobj's, the judgement of votes the guard's."""
+This module decides when a member may stand for election. pysyncobj runs the election itself.
+"""
 
 from collections.abc import Callable, Collection
 
@@ -8,12 +9,15 @@ from lxdnode.raft.core import ELECTION_MIN, Core, Message
 from lxdnode.raft.guard import Guard
 from lxdnode.raft.journal import Journal
 
-HAND_OVER_LIMIT = 2.0  # seconds without proposals; then this member goes on leading
-VOTE_LIMIT = 10.0  # seconds that an election is given at most, for disks that are slow to write votes
+HAND_OVER_LIMIT = 2.0  # Seconds that proposals are paused before a leadership transfer is abandoned.
+VOTE_LIMIT = 10.0  # Maximum seconds to wait for votes from members with slow disks.
 
 
 class Election:
-    """`check` goes before each tick of the core: it takes the candidacy away that has no majority behind it."""
+    """Decides when this member starts an election, and transfers leadership.
+
+    Call `check` before each Raft tick. It suppresses any candidacy that has not won a pre-vote.
+    """
 
     def __init__(
         self,
@@ -28,15 +32,15 @@ class Election:
         self._guard = guard
         self._send = send
         self._off = off
-        self._asked_in = -1  # the term in which a pre-vote runs
+        self._asked_in = -1  # Term of the pre-vote in progress.
         self._promises: set[int] = set()
-        self._backed_in = -1  # the term in which a majority would vote for this member
+        self._backed_in = -1  # Term in which this member won the pre-vote.
         self._asked_by_leader = False
         self._heir: tuple[int, float] | None = None
-        self._asked_heir = 0  # the last one
-        self._writing_since: float | None = None  # term and vote
+        self._asked_heir = 0  # Target of the last leadership transfer.
+        self._writing_since: float | None = None  # When the pending write of term and vote began.
         self._patient_until = float("-inf")
-        self.barred = False  # removed, or unable to apply what is committed
+        self.barred = False  # Removed from the cluster, or unable to apply committed entries.
 
     @property
     def own(self) -> int:
@@ -49,25 +53,28 @@ class Election:
 
     @property
     def _is_needed(self) -> bool:
-        """Whether this member has just lost its vote, as one of an even number. Those who lack the entry that says
-        so may need that vote, and do not get it: nobody else could lead then (dissertation, 4.2.2).
+        """Whether this member must remain eligible although an uncommitted entry removes its vote.
 
-        The library counts this member too. Only of an even number is such a majority also one of the others."""
+        This applies when it was one of an even number of voters. Members that lack the entry may need its vote but
+        cannot get it, so no other member could be elected (Raft dissertation, 4.2.2). pysyncobj counts this member's
+        own vote, and only with an even number does such a majority include a majority of the remaining voters.
+        """
         journal = self._journal
         return len(journal.members.voters) % 2 == 1 and self.own in journal.members_at(journal.commit).voters
 
     def check(self, now: float, linked: Collection[int]) -> None:
         self._time_disk(now)
         if self._core.is_leader:
-            # Its disk hangs, and the log in its memory would grow without end; or it leads for want of another.
+            # Transfer leadership if the disk hangs (the in-memory log would grow indefinitely) or if this leader is not
+            # a voter.
             if self._heir is None and (self._core.is_stuck(self.own) or self.own not in self._journal.members.voters):
                 self.hand_over(now, linked)
             return
         self._asked_by_leader = self._asked_by_leader and self._core.term == self._backed_in
         if self._asked_by_leader:
-            self._core.campaign()  # a heartbeat of the outgoing leader may have put it off
+            self._core.campaign()  # A heartbeat from the outgoing leader may have postponed it.
         if self._core.election_at() >= now:
-            self._backed_in = -1  # promises count at once or never: a leader was heard behind them
+            self._backed_in = -1  # A pre-vote result is void once a leader has been heard from.
             return
         self._core.forget_leader()
         if not self.may_stand:
@@ -76,8 +83,11 @@ class Election:
             self._ask(now)
 
     def _time_disk(self, now: float) -> None:
-        """The others may need as long for their votes as this member did. Who began another election before those
-        have come would end this one, and so on for ever."""
+        """Delay the next election in proportion to the time taken to persist the term and vote.
+
+        Other members may take as long. Starting a new election before their votes arrive would abort the current one,
+        and this could repeat forever.
+        """
         if self._writing_since is not None:
             self._patient_until = now + min(2 * (now - self._writing_since), VOTE_LIMIT)
         if self._journal.settled:
@@ -90,7 +100,7 @@ class Election:
         return alone or self._backed_in == self._core.term or "pre_vote" in self._off
 
     def _ask(self, now: float) -> None:
-        """Dissertation 9.6: ask whether an election could be won before raising the term."""
+        """Start a pre-vote, to check that an election can be won before raising the term (Raft dissertation, 9.6)."""
         self._core.postpone_election(now)
         if now < self._patient_until:
             return
@@ -101,13 +111,13 @@ class Election:
                 self._send(member, {"type": "prevote", "term": self._core.term, **question})
 
     def on_prevote(self, now: float, member: int, message: Message) -> None:
-        """Promise a vote to a member whose log is no older, when no leader is alive here. Nothing is changed by it."""
+        """Grant a pre-vote if no leader is alive and the candidate's log is up to date. Changes no state."""
         if message["term"] < self._core.term:
             self._send(member, {"type": "stale", "term": self._core.term})
         elif self._guard.is_behind_its_loss and "who_forgot_elects_nobody" not in self._off:
             return
         elif not self._journal.settled:
-            return  # Promises would wait for the disk and leave together: all who asked would stand at the same moment.
+            return  # Replies would queue behind the disk and be sent together, so all candidates would start at once.
         elif not self._leader_lives(now) and self._is_current(member, message):
             self._send(member, {"type": "prevote_ok", "term": self._core.term, "asked": message["term"]})
 
@@ -115,7 +125,7 @@ class Election:
         return self._core.is_leader or now - self._guard.heard_at < ELECTION_MIN
 
     def _is_current(self, member: int, message: Message) -> bool:
-        """As `guard.strangers_must_be_ahead` has it for the vote."""
+        """Return whether a candidate's log is recent enough for a pre-vote, by the same test as for a real vote."""
         theirs = (message["last_log_term"], message["last_log_index"])
         own = (self._journal.last_term, self._journal.last)
         return theirs > own or (theirs == own and member in self._journal.members)
@@ -124,34 +134,39 @@ class Election:
         if message["asked"] != self._asked_in or self._asked_in != self._core.term:
             return
         if member not in self._journal.members.voters or self._core.leader is not None:
-            return  # This member had forgotten its leader when it asked: one was heard since.
+            return  # A leader has been heard from since the pre-vote began.
         self._promises.add(member)
         if len(self._promises.intersection(self._journal.members.voters)) >= self._journal.members.quorum:
             self._backed_in = self._core.term
             self._core.campaign()
 
     def on_handed_over(self, member: int, message: Message) -> None:
-        """The leader asks this member to lead: no pre-vote, and its vote requests are let through by the others."""
+        """Handle the leader's TimeoutNow message by starting an election without a pre-vote."""
         if member == self._core.leader and message["term"] == self._core.term and self.may_stand:
             self._backed_in, self._asked_by_leader = self._core.term, True
 
     def stamp(self, message: Message) -> None:
-        """Mark the vote requests of a hand-over: the others follow though they hear the old leader."""
+        """Flag a vote request as a leadership transfer, so that voters accept it while the old leader is alive."""
         if self._asked_by_leader and message["term"] == self._backed_in + 1:
             message["transfer"] = True
 
-    # Handing over the lead.
+    # Leadership transfer.
 
     def hand_over(self, now: float, linked: Collection[int]) -> None:
-        """As leader: let the most advanced voter among `linked` lead. Of several each has its turn: one that cannot
-        lead, since its disk is full as well, does not say so."""
+        """Start transferring leadership to the connected voter with the most complete log. Leader only.
+
+        Ties are broken round-robin, because a voter that cannot lead (its disk may be full too) does not report that.
+        """
         heirs = [member for member in self._journal.members.voters if member in linked]
         if self._core.is_leader and heirs:
             self._asked_heir = max(heirs, key=lambda heir: (self._core.match(heir), heir < self._asked_heir, heir))
             self._heir = (self._asked_heir, now + HAND_OVER_LIMIT)
 
     def is_handing_over(self, now: float) -> bool:
-        """Whether nothing may be proposed, so that the heir catches up; it is asked to lead once it has everything."""
+        """Advance a leadership transfer, and return whether one is in progress.
+
+        Proposals must pause meanwhile, so that the target catches up. It is then told to start an election.
+        """
         if self._heir is None:
             return False
         heir, until = self._heir

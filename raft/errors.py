@@ -1,46 +1,54 @@
-"""How the log refuses or fails, as exceptions; the outcomes of transactions are values (`transaction.py`)."""
+"""Exceptions raised by the Raft layer. Transaction outcomes, including conflicts, are returned as values."""
 
 from collections.abc import Sequence
 
 
 class LogError(Exception):
-    """What the log could not do. "Surely in no log" is said of this call: who repeats an id may have it in one."""
+    """Base class of Raft errors.
+
+    Where a subclass guarantees that a transaction was not proposed, that covers only the failed call. An earlier
+    attempt with the same transaction ID may still be in the log.
+    """
 
 
 class NotProposed(LogError):
-    """The transaction is surely in no log: no majority can be reached. `missing` are the numbers of the lost voters."""
+    """The transaction was not proposed because there is no quorum. `missing` lists the unreachable voters' IDs."""
 
-    def __init__(self, missing: Sequence[int], why: str = "no majority of the voters can be reached") -> None:
+    def __init__(self, missing: Sequence[int], why: str = "no quorum: a majority of the voters is unreachable") -> None:
         self.missing = tuple(missing)
         names = ", ".join(str(member) for member in self.missing)
         super().__init__(f"{why} (missing members: {names})" if names else why)
 
 
 class DiskFull(LogError):
-    """The transaction is surely in no log: this member's disk has no room, and until it has, it takes no more."""
+    """The transaction was not proposed because this member's disk is full."""
 
     def __init__(self) -> None:
         super().__init__("the disk of this member is full")
 
 
 class Outdated(LogError):
-    """The transaction is surely in no log: what was committed needs the level `needed`, which this program does not
-    know. It has stopped applying, and needs a newer version."""
+    """The transaction was not proposed because this daemon is too old for the cluster.
+
+    A committed entry requires schema version `needed`. The member stops applying entries until it is upgraded.
+    """
 
     def __init__(self, needed: int) -> None:
         self.needed = needed
-        super().__init__(f"the log needs level {needed}, which this version does not know")
+        super().__init__(
+            f"the Raft log requires schema version {needed}, which this version of lxd-node does not support"
+        )
 
 
 class Superseded(LogError):
-    """The transaction is surely in no log: the cluster was recovered, and goes on without this member."""
+    """The transaction was not proposed because a cluster recovery excluded this member."""
 
     def __init__(self) -> None:
-        super().__init__("the cluster was recovered, and goes on without this member")
+        super().__init__("the cluster was recovered without this member")
 
 
 class OutcomeUnknown(LogError):
-    """It was proposed, and its outcome was not seen in time. To repeat it with the same id is safe."""
+    """The transaction was proposed, but its outcome did not arrive in time. Retrying with the same ID is safe."""
 
     def __init__(self, transaction: str) -> None:
         self.transaction = transaction
@@ -48,24 +56,27 @@ class OutcomeUnknown(LogError):
 
 
 class Stale(LogError):
-    """The leader could not be asked in time: the local state, at `index`, may lack what others have committed."""
+    """The leader did not confirm a read in time, so the local state at log index `index` may be out of date."""
 
     def __init__(self, index: int) -> None:
         self.index = index
-        super().__init__(f"no answer from the leader; the local state is of index {index}")
+        super().__init__(f"no response from the leader; the local database is at index {index}")
 
 
 class TooLarge(LogError):
-    """A transaction above the limit; `object` is its largest document as table/group/name, `size` in bytes."""
+    """A transaction exceeds the size limit.
+
+    `object` is its largest record, as table/group/name. `size` and `limit` are in bytes.
+    """
 
     def __init__(self, object: str, size: int, limit: int) -> None:
         self.object, self.size, self.limit = object, size, limit
-        super().__init__(f"the change of {object} is too large: {size} bytes, at most {limit} can be stored at once")
+        super().__init__(f"the change to {object} is too large: {size} bytes, but a transaction is limited to {limit}")
 
 
 class MembershipRefused(LogError):
-    """The change of members is not allowed as it is; the message says why."""
+    """The requested cluster membership change is not allowed. The message gives the reason."""
 
 
 class HelloRefused(LogError):
-    """The other end of a stream is of another cluster, epoch or member."""
+    """The Raft handshake failed because the peer has an unexpected cluster ID, epoch or member ID."""

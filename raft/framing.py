@@ -1,6 +1,7 @@
-"""Records on disk: magic, length, CRC32 and a msgpack payload, so that a torn end is told from damage in the middle.
+"""On-disk frame format of the Raft log and snapshots: magic, length, CRC32 and payload.
 
-Owns the framing of journal and snapshots; refuses to know what the payloads mean."""
+The format lets a reader distinguish a torn final write from corruption of synced data.
+"""
 
 import struct
 import zlib
@@ -13,18 +14,18 @@ _HEAD = struct.Struct(">4sII")
 
 SECTOR = 512
 compares = True
-"""Whether checksums count: switched off by tests alone, which must find that."""
+"""Whether checksums are verified. Disabled only by tests that must detect the missing check."""
 
 
 class Damaged(Exception):
-    """A file holds something that was once synced and cannot be read now. The message says how to go on."""
+    """Data that was synced to disk is corrupt or unreadable. The message describes how to recover."""
 
 
 class NewerFormat(Damaged):
-    """The file is whole: a newer version wrote it. To fetch the state from others would not help."""
+    """A file is intact but was written by a newer lxd-node. Resynchronizing from other members would not help."""
 
     def __init__(self, message: str, level: int) -> None:
-        """`level`: what it needs, or the lowest that it may need."""
+        """Record the schema version that the file requires, or a lower bound for it, in `level`."""
         self.level = level
         super().__init__(message)
 
@@ -34,8 +35,10 @@ def frame(payload: bytes) -> bytes:
 
 
 def payload_at(data: bytes, offset: int) -> bytes | None:
-    """The payload of the frame that starts at `offset`; None when no whole and undamaged frame does. None is empty: a
-    head whose second half was never written looks like that."""
+    """Return the payload of the frame at `offset`, or None if the frame is incomplete or corrupt.
+
+    An empty payload is invalid, because a half-written header looks like one.
+    """
     if offset + _HEAD.size > len(data):
         return None
     magic, length, checksum = _HEAD.unpack_from(data, offset)
@@ -45,7 +48,7 @@ def payload_at(data: bytes, offset: int) -> bytes | None:
 
 
 def payloads(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """Each undamaged frame from the start on, as (offset behind it, payload), up to the first that is not whole."""
+    """Yield (end offset, payload) for each frame, stopping at the first incomplete or corrupt one."""
     offset = 0
     while (payload := payload_at(data, offset)) is not None:
         offset += _HEAD.size + len(payload)
@@ -53,9 +56,11 @@ def payloads(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def is_torn(data: bytes, offset: int) -> bool:
-    """Whether what is at `offset` can be the part of a frame that a crash left: it is shorter than it says, or one of
-    its sectors was never written. One with all its sectors and a wrong bit is damage, since it may have been synced.
-    One with anything behind it was."""
+    """Return whether the invalid frame at `offset` could be a partial write left by a crash.
+
+    A torn frame is shorter than its header says or has an unwritten sector. A complete frame with a bad checksum counts
+    as corruption, because it may have been synced. A frame followed by more data was certainly synced.
+    """
     if offset + _HEAD.size > len(data):
         return True
     if _has_damaged_head(data, offset):
@@ -72,8 +77,10 @@ def is_torn(data: bytes, offset: int) -> bool:
 
 
 def _has_damaged_head(data: bytes, offset: int) -> bool:
-    """Whether there is a frame at `offset` that is whole but for one bit of its magic or length. It was synced then,
-    and what is torn is the one behind it."""
+    """Return whether the frame at `offset` is intact except for one flipped bit in its magic or length.
+
+    Such a frame was synced, so it is corrupt rather than torn.
+    """
     magic, length, checksum = _HEAD.unpack_from(data, offset)
     wrong = int.from_bytes(magic) ^ int.from_bytes(MAGIC)
     payload = memoryview(data)[offset + _HEAD.size :]
@@ -82,19 +89,24 @@ def _has_damaged_head(data: bytes, offset: int) -> bool:
 
 
 def _lacks_sector(data: bytes, offset: int) -> bool:
-    """Whether a sector is empty behind `offset`. Sectors reach the disk in any order, and what a file grew by reads as
-    zeros until it is written."""
+    """Return whether any sector after `offset` contains only zeros.
+
+    Sectors reach the disk in any order, and unwritten parts of an extended file read as zeros.
+    """
     starts = [offset, *range(offset + SECTOR - offset % SECTOR, len(data), SECTOR), len(data)]
     return any(data.count(0, start, end) == end - start for start, end in pairwise(starts))
 
 
 def may_hold_frame(record: bytes) -> bool:
-    """Whether the payload of a frame could pass for frames behind it, if it were torn. Anybody's text can be in it."""
+    """Return whether a frame's payload contains the frame magic, as user-supplied data can.
+
+    If such a frame were torn, its payload could be mistaken for further frames.
+    """
     return record.find(MAGIC, 1) >= 0
 
 
 def continues(data: bytes, offset: int) -> bool:
-    """Whether a whole frame starts anywhere behind `offset`: then what is at `offset` was no torn end."""
+    """Return whether a valid frame starts after `offset`, which rules out a torn write at `offset`."""
     while (offset := data.find(MAGIC, offset + 1)) >= 0:
         if payload_at(data, offset) is not None:
             return True

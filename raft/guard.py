@@ -1,6 +1,8 @@
-"""What the Raft paper says of messages, held at the boundary: the library sees only what it can be trusted with.
+"""Enforce the Raft paper's safety rules on messages before pysyncobj sees them.
 
-One function a rule; each has a hand-made test that fails without it (`off`, for tests alone). Refuses to keep time."""
+Each check is one function and has a test that fails when the check is disabled by name. This module has no clock of its
+own.
+"""
 
 from collections.abc import Callable, Collection
 
@@ -11,35 +13,41 @@ Send = Callable[[int, Message], None]
 
 
 class Guard:
-    """Messages come in by `admit`, what the core sends goes out by `emit`, acknowledgements by `acknowledge`."""
+    """Filter between the network and pysyncobj that enforces Raft's rules on messages.
+
+    Incoming messages go through `admit` and outgoing ones through `emit`. `acknowledge` sends the acknowledgements that
+    were waiting for the disk.
+    """
 
     def __init__(self, journal: Journal, send: Send, off: Collection[str] = ()) -> None:
         self.core: Core
         self.journal = journal
         self.send = send
         self.off = off
-        self.heard_at = float("-inf")  # when a leader of the current term was heard last
-        self.not_before = 0  # where the others committed that this member lost its log
-        self.resent_in: dict[int, int] = {}  # as leader: the round that began when a member's refusal was followed
+        self.heard_at = float("-inf")  # When the current term's leader was last heard from.
+        self.not_before = 0  # Index at which the cluster recorded that this member lost its log.
+        self.resent_in: dict[int, int] = {}  # Leader only: round started by each member's last rejection.
         self._votes: tuple[int, set[int]] = (0, set())
-        self._compared = 0  # up to where the append at hand reaches
-        self._agreed = 0  # up to where this log was found to agree with it
-        self._round = 0  # of the append at hand
-        self._asked = True  # whether the append at hand wants an answer in any case
-        self._owed: Message | None = None  # the acknowledgement that the leader waits for
+        self._compared = 0  # Last index covered by the current AppendEntries.
+        self._agreed = 0  # Last index at which the local log matches it.
+        self._round = 0  # Read round of the current AppendEntries.
+        self._asked = True  # Whether the current AppendEntries requires a reply.
+        self._owed: Message | None = None  # Pending acknowledgement to the leader.
         self._owed_to = 0
         self._sent_index = 0
 
     @property
     def is_behind_its_loss(self) -> bool:
-        """Whether this log took the place of a lost one, and does not reach to where that was committed: its
-        configuration is history, and to it every other log seems new enough."""
+        """Whether this member lost its Raft log and has not yet caught up to the entry that recorded the loss.
+
+        Until then its membership configuration is outdated, and any candidate's log would look up to date.
+        """
         return self.journal.durable < self.not_before
 
-    # In.
+    # Incoming messages.
 
     def admit(self, now: float, member: int, message: Message) -> None:
-        """Pass a message of pysyncobj's kinds, or a `stale`, on to the core if every rule lets it through."""
+        """Run the checks on an incoming Raft message, and pass it to pysyncobj if all of them accept it."""
         kind = message["type"]
         for rule in (*_ALL, *_RULES.get(kind, ())):
             if rule.__name__ in self.off:
@@ -62,7 +70,7 @@ class Guard:
         self._asked = message.get("asks", True)
         compared = message.get("prevLogIdx", 0) + len(message.get("entries", ()))
         self._compared, self._agreed = message.get("compared", compared), 0
-        self.core.receive(now, member, message)  # answers by `emit`, unless there was nothing to compare
+        self.core.receive(now, member, message)  # Replies through `emit`, unless there was nothing to compare.
         if "commit_what_was_compared" in self.off:
             self._agreed = self.journal.last
         self.core.follow_commit(min(message["commit_index"], self._agreed))
@@ -77,10 +85,10 @@ class Guard:
                 rule(self, member, message, before)
         self.core.landed(member)
 
-    # Out.
+    # Outgoing messages.
 
     def emit(self, member: int, message: Message) -> None:
-        """What the core sends: stamped with term and read round; acknowledgements wait for the disk."""
+        """Send a pysyncobj message, adding the term and read round. Acknowledgements are held until the disk sync."""
         if message["type"] == "next_node_idx":
             self._note_answer(member, message)
             return
@@ -100,12 +108,15 @@ class Guard:
             self._owed, self._owed_to = message, member
             return
         if message["reset"]:
-            # Whatever differs, both logs agree up to what is committed here: one step back, not one an entry.
+            # The logs always agree up to the local commit index, so back up in one step instead of entry by entry.
             message["next_node_idx"] = min(message["next_node_idx"], max(self.journal.commit, self.journal.base) + 1)
         self.send(member, message)
 
     def acknowledge(self) -> None:
-        """Answer the last append with what is both compared and durable; again when the disk has more of it."""
+        """Acknowledge the last AppendEntries up to the highest index that matches and is on disk.
+
+        A further acknowledgement is sent whenever more of the entries have been synced.
+        """
         owed = self._owed
         if owed is None or owed["term"] != self.core.term:
             self._owed = None
@@ -126,11 +137,11 @@ class Guard:
 Rule = Callable[[Guard, float, int, Message], Message | None]
 
 
-# For every message.
+# Checks for all messages.
 
 
 def old_terms_are_answered(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """Paper 5.1: a message of an older term is refused and its sender told, so that a deposed leader learns it."""
+    """Reject a message from an older term and tell the sender, so that a deposed leader steps down (Raft, 5.1)."""
     if message["term"] >= guard.core.term:
         return message
     if message["type"] != "stale":
@@ -139,7 +150,7 @@ def old_terms_are_answered(guard: Guard, now: float, member: int, message: Messa
 
 
 def newer_terms_are_adopted(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """Paper 5.1: whoever sees a newer term follows it. The library does so for two kinds of message only."""
+    """Adopt a newer term seen in any message (Raft, 5.1). pysyncobj does so for only two message types."""
     if message["term"] > guard.core.term and message["type"] not in ("request_vote", "append_entries"):
         if member in guard.journal.members:
             guard.core.adopt_term(message["term"])
@@ -147,21 +158,21 @@ def newer_terms_are_adopted(guard: Guard, now: float, member: int, message: Mess
     return message if message["type"] != "stale" else None
 
 
-# For appends.
+# Checks for AppendEntries.
 
 
 def matching_entries_stay(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """Paper 5.3: only entries that contradict the leader's are cut. The library cuts whatever follows prevLogIdx.
+    """Rewrite an AppendEntries message so that only conflicting log entries are truncated (Raft, 5.3).
 
-    What is already here is taken out of the message. When nothing is left of it, it is turned into one that compares
-    this log's end, so that nothing is cut.
+    pysyncobj truncates everything after prevLogIdx. Entries already in the local log are therefore removed from the
+    message. If none remain, prevLogIdx is set to the end of the local log.
     """
     if "prevLogIdx" not in message:
         return message
     journal = guard.journal
     previous, term = message["prevLogIdx"], message["prevLogTerm"]
     entries = list(message["entries"])
-    while previous < journal.base and entries:  # committed here long ago, so the leader has the same
+    while previous < journal.base and entries:  # Long since committed, so the leader has the same entry.
         _, previous, term = entries.pop(0)
     if previous < journal.base:
         previous, term = journal.base, journal.term_at(journal.base)
@@ -175,32 +186,37 @@ def matching_entries_stay(guard: Guard, now: float, member: int, message: Messag
     return message | {"prevLogIdx": previous, "prevLogTerm": term, "entries": entries, "compared": compared}
 
 
-# For votes.
+# Checks for votes.
 
 
 def strangers_must_be_ahead(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """Dissertation 4.1: a candidate may have joined in entries that this log lacks, and need its vote. Who was removed
-    is told so by the driver."""
+    """Accept a vote request from a non-member only if its log is ahead of the local log.
+
+    The candidate may have joined in entries that this member lacks, and may need its vote (Raft dissertation, 4.1).
+    Removed members are handled before this check.
+    """
     theirs = message["last_log_term"], message["last_log_index"]
     is_ahead = theirs > (guard.journal.last_term, guard.journal.last)
     return message if is_ahead or member in guard.journal.members else None
 
 
 def who_forgot_elects_nobody(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """Else members that lost their logs elect one that lacks what is committed (raft/DESIGN.md, "A member that lost its
-    log")."""
+    """Drop vote requests while this member is resynchronizing a lost Raft log.
+
+    Otherwise members that lost their logs could elect a leader that lacks committed entries (raft/DESIGN.md).
+    """
     return None if guard.is_behind_its_loss else message
 
 
 def live_leaders_are_kept(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """Dissertation 4.2.3: while a leader is heard a candidate cannot raise the term, unless that leader sent it."""
+    """Drop vote requests while the leader is alive, except in a leadership transfer (Raft dissertation, 4.2.3)."""
     if message.get("transfer"):
         return message
     return None if guard.core.is_leader or now - guard.heard_at < ELECTION_MIN else message
 
 
 def lost_votes_are_repeated(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """Paper 5.2: one vote a term, and the same candidate may ask for it again."""
+    """Resend the vote if the candidate that received it asks again in the same term (Raft, 5.2)."""
     journal = guard.journal
     if message["term"] != guard.core.term or journal.vote != member or guard.core.is_leader:
         return message
@@ -209,12 +225,12 @@ def lost_votes_are_repeated(guard: Guard, now: float, member: int, message: Mess
 
 
 def voters_elect(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """A vote counts when it comes from a voter of this member's configuration."""
+    """Count a vote only if it comes from a voter in the local membership configuration."""
     return message if member in guard.journal.members.voters else None
 
 
 def votes_count_once(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """The library counts messages, not members."""
+    """Drop duplicate votes, because pysyncobj counts messages rather than members."""
     votes = guard.votes_of(message["term"])
     if member in votes:
         return None
@@ -222,22 +238,24 @@ def votes_count_once(guard: Guard, now: float, member: int, message: Message) ->
     return message
 
 
-# For answers to appends.
+# Checks for AppendEntries responses.
 
 
 def followers_are_members(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """The library fails with KeyError on the answer of one that was removed."""
+    """Drop AppendEntries responses from removed members, on which pysyncobj would raise KeyError."""
     return message if member in guard.journal.members else None
 
 
 def answers_are_of_this_log(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """Nobody can hold more of this leader's log than the leader."""
+    """Drop AppendEntries responses that refer to entries beyond the end of the leader's log."""
     return message if message["next_node_idx"] - 1 <= guard.journal.last else None
 
 
 def refusals_count_once(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """Who refuses an append refuses all that are in flight behind it, and would be sent the same entries for each.
-    A new round tells those refusals from one of what is sent now."""
+    """Resend entries only once when a follower rejects several pipelined AppendEntries messages.
+
+    The first rejection starts a new round, and rejections from earlier rounds do not trigger another resend.
+    """
     if not message["reset"]:
         return message
     if message.get("round", 0) < guard.resent_in.get(member, 0):
@@ -248,21 +266,27 @@ def refusals_count_once(guard: Guard, now: float, member: int, message: Message)
 
 
 def lost_entries_are_sent_again(guard: Guard, now: float, member: int, message: Message) -> Message | None:
-    """A member whose store was lost, or whose disk forgot what it had synced, refuses what it had acknowledged: that is
-    taken back, or it would never be sent again. What was committed with its help stays so."""
+    """Lower a follower's match index when it rejects entries that it had acknowledged.
+
+    This happens when its database or synced data was lost. The entries would otherwise never be resent. Entries already
+    committed stay committed.
+    """
     if message["reset"]:
         guard.core.take_back(member, message["next_node_idx"] - 1)
     return message
 
 
 def next_never_back_by_ack(guard: Guard, member: int, message: Message, before: int) -> None:
-    """Under pipelining an acknowledgement is about the past: what is in flight is not sent again."""
+    """Keep an acknowledgement from lowering the next index, which would resend pipelined entries."""
     if message["success"]:
         guard.core.set_next_ahead(member, max(before, guard.core.match(member) + 1))
 
 
 def next_never_up_by_reset(guard: Guard, member: int, message: Message, before: int) -> None:
-    """Of two refusals in flight the second may name a higher index; following it the bad tail is never reached."""
+    """Keep a rejection from raising the next index.
+
+    A later pipelined rejection may name a higher index, and following it would skip the conflicting entries.
+    """
     if message["reset"]:
         guard.core.set_next(member, max(guard.core.match(member) + 1, min(before, message["next_node_idx"])))
 
@@ -277,4 +301,4 @@ _RULES: dict[str, tuple[Rule, ...]] = {
 
 _AFTER_ANSWERS = (next_never_back_by_ack, next_never_up_by_reset)
 NAMES = tuple(rule.__name__ for rules in (_ALL, *_RULES.values(), _AFTER_ANSWERS) for rule in rules)
-"""All rules, as `off` names them."""
+"""Names of all checks, by which tests can disable them."""

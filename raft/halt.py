@@ -1,12 +1,16 @@
-"""Why this member changes nothing any more."""
+"""Reasons why a member has stopped accepting writes."""
 
 from lxdnode.raft.election import Election
 
 
 class Halt:
-    """`removed`: the others said that this is no member any more. `needs_level`: what was committed needs a program
-    that knows this level; the log is kept, the state stays as it is. `superseded`: another member has begun a newer
-    epoch without this one (raft/DESIGN.md, "Recovery")."""
+    """Flags that record why this member has stopped accepting writes.
+
+    Attributes:
+        removed: Other members reported that this member was removed from the cluster.
+        needs_level: A committed entry requires this newer schema version. The log is kept, but nothing more is applied.
+        superseded: A cluster recovery started a new epoch without this member (raft/DESIGN.md, "Recovery").
+    """
 
     def __init__(self, election: Election) -> None:
         self._election = election
@@ -14,7 +18,7 @@ class Halt:
         self.needs_level: int | None = None
         self.superseded = False
         self.is_on = False
-        """Whether this member may change nothing, whoever it reaches."""
+        """Whether this member must reject writes even if it has quorum."""
 
     def remove(self) -> None:
         self.removed = self._election.barred = True

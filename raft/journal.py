@@ -1,6 +1,7 @@
-"""The log of this member in memory, as pysyncobj reads it: entries, term, vote, members, and what of it is durable.
+"""In-memory Raft log: entries, term, vote and membership, and how much of them is on disk.
 
-Owns what the next sync must write (a Batch); refuses to touch a disk, which is the segments' work."""
+This module does no I/O. It produces batches for the write-ahead log to write.
+"""
 
 from dataclasses import dataclass
 from typing import overload
@@ -12,15 +13,18 @@ from lxdnode.raft.transaction import NO_OP, Members, members_of
 
 FORMAT = 1
 SEGMENT_LIMIT = 8 * 1024 * 1024
-LogEntry = tuple[bytes, int, int]  # command, index, term: pysyncobj's order
+LogEntry = tuple[bytes, int, int]  # (command, index, term), as in pysyncobj.
 
 
 class Diverged(Exception):
-    """A committed entry was about to be cut: two members hold different histories. Nothing was changed."""
+    """Two members' Raft logs disagree about a committed entry. The local log was left unchanged."""
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Whose log this is. A stream or a file of another cluster or epoch is refused."""
+    """Cluster, epoch and member that a Raft log belongs to.
+
+    Connections and files from another cluster or epoch are rejected.
+    """
 
     cluster: str
     epoch: int
@@ -28,7 +32,7 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 class Bookmark(msgspec.Struct, frozen=True):
-    """An entry that was applied. Who keeps it beside the log can have a start apply as much again."""
+    """Position of an applied log entry. Passing it in at startup makes the member reapply the log up to there."""
 
     identity: Identity
     index: int
@@ -36,9 +40,10 @@ class Bookmark(msgspec.Struct, frozen=True):
 
 
 class Head(msgspec.Struct, frozen=True):
-    """How a segment begins: what is true at a committed index, so that the segments before it can go.
+    """Header of a write-ahead log segment: the Raft state at a committed index.
 
-    The entries behind that index are repeated in the same record: a later cut never reaches below the segment.
+    It allows earlier segments to be deleted. Entries after that index are repeated in the same record, so a later
+    truncation never reaches into an earlier segment.
     """
 
     identity: Identity
@@ -51,7 +56,7 @@ class Head(msgspec.Struct, frozen=True):
 
 
 class Reset(msgspec.Struct, frozen=True):
-    """The log begins anew behind an installed snapshot."""
+    """Write-ahead log marker that restarts the log after an installed snapshot."""
 
     index: int
     index_term: int
@@ -59,9 +64,10 @@ class Reset(msgspec.Struct, frozen=True):
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What one sync makes durable: a head or a reset first, then cuts and entries in the order in which they came.
+    """Unit written to the write-ahead log by one sync: an optional header or reset, then changes in order.
 
-    A change is an entry, or an int n: the log was cut from index n on. `commit` is a hint, known to be committed.
+    A change is a log entry, or an int n meaning that the log was truncated from index n. `commit` is a lower bound for
+    the commit index.
     """
 
     commit: int
@@ -73,14 +79,14 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """A framed record on its way to the disk; with `begins` it is the first of a new segment, after that index."""
+    """An encoded record waiting to be written. If `begins` is set, it starts a new segment after that index."""
 
     data: bytes
     begins: int | None = None
 
 
 FOUND = Batch(b"")
-"""Nothing new: what a start has read becomes durable."""
+"""Empty batch that syncs the data read at startup."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -96,7 +102,10 @@ def decode(payload: bytes) -> Record:
 
 
 class Journal:
-    """`self[0]` is the base (index and term before the first entry, without a command), behind it stand the entries."""
+    """In-memory Raft log that implements pysyncobj's journal interface.
+
+    `self[0]` is a placeholder with the index and term that precede the first entry. The real entries follow it.
+    """
 
     def __init__(self, head: Head, segment_limit: int = SEGMENT_LIMIT) -> None:
         self.identity = head.identity
@@ -116,7 +125,7 @@ class Journal:
         self._members: list[tuple[int, Members]] = [(index, members)]
         self.durable = self._taken = index
 
-    # What pysyncobj calls; positions count from the base.
+    # Interface for pysyncobj. Positions are relative to the base.
 
     @overload
     def __getitem__(self, position: int) -> LogEntry: ...
@@ -130,7 +139,7 @@ class Journal:
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         if idx != self.last + 1:
-            raise Diverged(f"entry {idx} does not follow {self.last}")
+            raise Diverged(f"log entry {idx} does not directly follow the last entry, {self.last}")
         self._log.append((command, idx, term))
         self._changes.append((command, idx, term))
         members = members_of(command)
@@ -155,16 +164,16 @@ class Journal:
         return self.commit
 
     def setRaftCommitIndex(self, index: int) -> None:
-        """The core sets `commit`, by rules of ours."""
+        """Ignore pysyncobj's commit index. The adapter sets `commit` by its own rule."""
 
     def onOneSecondTimer(self) -> None:
-        """Nothing is done by the clock here."""
+        """Do nothing: this log has no periodic work."""
 
-    # What the rest of raft/ calls; indexes.
+    # Interface for the rest of the package. Arguments are log indexes.
 
     @property
     def base(self) -> int:
-        """The index before the first entry that is kept."""
+        """Log index that precedes the first retained entry."""
         return self._log[0][1]
 
     @property
@@ -177,25 +186,27 @@ class Journal:
 
     @property
     def members(self) -> Members:
-        """The newest configuration in the log, committed or not: in force from its append on (Raft, section 6)."""
+        """Newest membership configuration in the log. It is effective even before it is committed (Raft, section 6)."""
         return self._members[-1][1]
 
     def members_at(self, index: int) -> Members:
         return next(members for since, members in reversed(self._members) if since <= index)
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`, or of the base; None when the log does not reach there."""
+        """Return the term of the entry at `index` (which may be the base), or None if it is outside the log."""
         position = index - self.base
         return self._log[position][2] if 0 <= position < len(self._log) else None
 
     def entries(self, start: int, end: int) -> list[LogEntry]:
-        """The entries from index `start` to `end`, both included."""
+        """Return the log entries from index `start` through `end`, inclusive."""
         return self._log[start - self.base : end - self.base + 1] if start <= end else []
 
     def cut(self, index: int) -> None:
-        """Drop the entries from `index` on: they contradict the leader's."""
+        """Truncate the log from `index` onward because those entries conflict with the leader's."""
         if index <= self.commit:
-            raise Diverged(f"entry {index} is committed (up to {self.commit}) and contradicts the leader's log")
+            raise Diverged(
+                f"committed entry {index} conflicts with the leader's log (the commit index is {self.commit})"
+            )
         del self._log[index - self.base :]
         while self._members[-1][0] >= index:
             self._members.pop()
@@ -204,7 +215,7 @@ class Journal:
         self._taken = min(self._taken, index - 1)
 
     def forget(self, index: int) -> None:
-        """Drop the entries up to `index` from memory: a snapshot holds what they did."""
+        """Drop the log entries up to `index` from memory once a snapshot covers them."""
         position = index - self.base
         if position <= 0:
             return
@@ -213,11 +224,12 @@ class Journal:
         self._members = [(index, kept), *(change for change in self._members if change[0] > index)]
 
     def align(self, index: int, term: int, members: Members) -> None:
-        """Make the log continue the durable snapshot at `index`: kept when it holds that entry, else begun anew."""
+        """Align the log with the durable snapshot at `index`, restarting the log if it lacks that entry."""
         if self.base > index:
             raise Damaged(
-                f"the journal begins behind index {self.base}, the newest snapshot is at {index}: what lies between is "
-                "missing. Remove this member from the cluster and join again, or restore a backup"
+                f"the Raft log starts after index {self.base}, but the newest snapshot is at index {index}: "
+                "the entries in between are missing. Remove this member from the cluster and join again, or "
+                "restore a backup"
             )
         if self.term_at(index) != term:
             self._restart(index, term, members)
@@ -225,7 +237,10 @@ class Journal:
         self.commit = max(self.commit, index)
 
     def bookmark(self, applied: int) -> Bookmark | None:
-        """Of the entry at an index. None for the only voter, whose start applies all that it has on its disk."""
+        """Return a watermark for the applied log index `applied`.
+
+        Returns None for a sole voter that has the entry on disk, because it applies its whole log at startup.
+        """
         term = self.term_at(applied)
         assert term is not None
         own = (self.identity.member,)
@@ -233,21 +248,24 @@ class Journal:
         return None if is_alone else Bookmark(self.identity, applied, term)
 
     def recall(self, bookmark: Bookmark | None) -> None:
-        """A log that holds an entry that was applied is committed up to there (Raft, 5.3)."""
+        """Advance the commit index to a saved watermark, if the log contains that entry (Raft, 5.3)."""
         if bookmark and bookmark.identity == self.identity and self.term_at(bookmark.index) == bookmark.term:
             self.commit = max(self.commit, bookmark.index)
 
     @property
     def unopposed(self) -> int:
-        """At a start: up to where no leader will cut this log. That is all of it for the only voter, also by an entry
-        not known to be committed: who lacks that entry needs this member's vote, and does not get it."""
+        """Highest log index that no future leader can truncate. Valid at startup.
+
+        For a sole voter this is the whole log, even if the entry that made it the sole voter is uncommitted: a member
+        without that entry would need this member's vote and would not get it.
+        """
         return self.last if self.members.voters == (self.identity.member,) else self.commit
 
-    # What the disk is told, and what it has told.
+    # Persistence.
 
     @property
     def settled(self) -> bool:
-        """Whether term and vote are durable. Until then no message may leave."""
+        """Whether the current term and vote are on disk. No message may be sent until they are."""
         return self._votes_durable == self._vote_changes
 
     @property
@@ -256,11 +274,11 @@ class Journal:
 
     @property
     def commit_pending(self) -> bool:
-        """Whether the commit index moved since the last batch: worth one of its own only when nothing else comes."""
+        """Whether the commit index has advanced since the last batch. This alone triggers a write only when idle."""
         return self.commit > self._commit_taken
 
     def take(self) -> Batch:
-        """All that is not yet on its way to the disk; `complete()` must follow before the next."""
+        """Return all unwritten log changes as one batch. Call `complete()` before taking the next batch."""
         voted = (self.term, self.vote) if self._votes_taken != self._vote_changes else None
         batch = Batch(encode(Record(self.commit, reset=self._reset, vote=voted, changes=self._changes)))
         if self.segment_size >= self._segment_limit or may_hold_frame(batch.data):
@@ -271,9 +289,10 @@ class Journal:
         return batch
 
     def _begin_segment(self) -> Batch:
-        """All that is known behind what is both committed and in the segments before; what was pending is in it.
+        """Return a batch that starts a new log segment and includes all pending changes.
 
-        The base may be above that, when the disk is slow: then a snapshot holds what lies between.
+        The segment starts after the last entry that is both committed and in an earlier segment. With a slow disk the
+        log's base may be higher; a snapshot then covers the difference.
         """
         index = max(self.base, min(self.commit, self._taken))
         term = self.term_at(index)
@@ -284,13 +303,16 @@ class Journal:
         return Batch(encode(Record(self.commit, head=head, changes=changes)), begins=index)
 
     def complete(self) -> None:
-        """The batch taken last is durable."""
+        """Mark the most recently taken batch as durable."""
         self.durable = max(self.durable, self._taken)
         self._votes_durable, self.commit_durable = self._votes_taken, self._commit_taken
 
     def replay(self, record: Record) -> None:
-        """Do again what a record says. It was written when the one before was durable, and may not be so itself: it
-        counts as taken, and `complete()` must follow."""
+        """Replay a write-ahead log record at startup.
+
+        All earlier records were durable when this one was written, but this one may not be. It counts as a taken batch,
+        so `complete()` must follow.
+        """
         self.complete()
         if record.head is not None:
             self._replay_head(record.head)
@@ -311,7 +333,7 @@ class Journal:
         self._votes_taken = self._vote_changes
 
     def _replay_head(self, head: Head) -> None:
-        if self.term_at(head.index) != head.index_term:  # a snapshot was installed since the segment before
+        if self.term_at(head.index) != head.index_term:  # A snapshot was installed since the previous segment.
             self._restart(head.index, head.index_term, head.members)
             self.commit = head.index
         elif head.index < self.last:

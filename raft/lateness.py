@@ -1,16 +1,13 @@
-"""How late the loop's steps begin, as a histogram: whether the rest of the process lets Raft run (node/DESIGN.md, "The
-event loop").
-
-Owns buckets and counts; refuses to judge, and to keep single values."""
+"""Histogram of event loop lag, which shows whether other work in the process is delaying Raft."""
 
 from bisect import bisect_left
 
 BOUNDS = tuple(0.1 * 1.25**step for step in range(-31, 29))
-"""Upper bounds of the buckets in seconds: 0.1 ms to 50 s, each a quarter above the one before; 0.1 is one."""
+"""Upper bucket bounds in seconds, from 0.1 ms to 50 s in steps of 25%. One bound is exactly 0.1."""
 
 
 class Lateness:
-    """Counts of steps by lateness. `counts` has one more entry than BOUNDS, for what is later than all of them."""
+    """Histogram of how late Raft steps start. `counts` has one extra bucket for values above all `BOUNDS`."""
 
     __slots__ = ("counts",)
 
@@ -18,5 +15,5 @@ class Lateness:
         self.counts = [0] * (len(BOUNDS) + 1)
 
     def record(self, seconds: float) -> None:
-        """Counts one step that began `seconds` after it was due (0 or less: in time)."""
+        """Count one Raft step that started `seconds` after its deadline (zero or negative if on time)."""
         self.counts[bisect_left(BOUNDS, seconds)] += 1

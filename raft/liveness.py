@@ -1,16 +1,15 @@
-"""How long ago each member was heard, how wrong its clock is, and the small report that each one gives of itself:
-memory, never logged.
+"""Track each member's last contact, clock skew and status report. Kept in memory and not in the Raft log.
 
-The leader's ages, its skews and all reports travel with its heartbeats; reports and clocks reach it with the answers
-to them."""
+The leader distributes this data in its heartbeats. Followers send their reports and clocks in the responses.
+"""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from lxdnode.raft.core import HEARTBEAT, Message
 
-CLOCKS = 2.0  # seconds between two looks at the clock of a member
-TRIP_LIMIT = 0.5  # a question and its answer that took longer say too little: half of the time is the error
+CLOCKS = 2.0  # Seconds between clock skew measurements of a member.
+TRIP_LIMIT = 0.5  # Discard slower round trips: the measurement error is half the round-trip time.
 UNSET = float("-inf")
 
 
@@ -18,7 +17,7 @@ UNSET = float("-inf")
 class Liveness:
     own: int
     started: float
-    clock: Callable[[], float]  # the wall clock
+    clock: Callable[[], float]  # Wall clock.
     skews: dict[int, float] = field(default_factory=dict)
     report: bytes = b""
     reports: dict[int, bytes] = field(default_factory=dict)
@@ -35,39 +34,42 @@ class Liveness:
         self._heard[member] = now
 
     def meet(self, member: int, now: float) -> None:
-        """A member is new here: that it was not heard yet says nothing about the time before."""
+        """Start tracking a new member, counting it as last heard from now."""
         self._heard.setdefault(member, now)
 
     def forget_link(self, member: int) -> None:
-        """A new link: what was told over the old one may not have arrived."""
+        """Forget which reports were sent to a member, because they may have been lost with its old connection."""
         self._told.pop(member, None)
         if self._told_leader is not None and self._told_leader[0] == member:
             self._told_leader = None
 
     def ages(self, members: Collection[int], now: float, leader: int | None) -> dict[int, float]:
-        """Seconds since each member was heard: by the leader; while there is none, by the last one or this member."""
+        """Return the seconds since each member was last heard from by the leader.
+
+        Without a leader, the more recent of the last leader's contact and this member's own is used.
+        """
         ages = {member: now - self._heard.get(member, self.started) for member in members}
         if leader != self.own and self._table_at is not None:
             elapsed = now - self._table_at
             told = {
                 member: self._table[member] + elapsed if member in self._table else ages[member] for member in members
             }
-            if leader is not None and leader in members:  # it may have joined while this one was away
+            if leader is not None and leader in members:  # The leader may have joined while this member was offline.
                 told[leader] = ages[leader]
             ages = told if leader is not None else {member: min(ages[member], told[member]) for member in members}
         ages[self.own] = 0.0
         return ages
 
-    # At the leader.
+    # Leader side.
 
     def fill(self, member: int, message: Message, members: Collection[int], now: float) -> None:
-        """Put ages and what the member does not know of the reports into a heartbeat to it."""
+        """Add last-contact times, changed status reports and a periodic clock request to a member's heartbeat."""
         if now - self._told_at.get(member, UNSET) < HEARTBEAT / 2:
             return
         self._told_at[member] = now
         self.reports[self.own] = self.report
         asks = now - self._clock_asked_at.get(member, UNSET) >= CLOCKS
-        if asks:  # One that has just started has dropped what it was told.
+        if asks:  # Resend all reports, in case the member has restarted.
             self._told.pop(member, None)
         known = self._told.setdefault(member, {})
         news = {number: report for number, report in self.reports.items() if known.get(number) != report}
@@ -86,10 +88,10 @@ class Liveness:
         if "clock" in message and (trip := now - message["asked_at"]) <= TRIP_LIMIT:
             self.skews[member] = message["clock"] - (self.clock() - trip / 2)
 
-    # At the others.
+    # Follower side.
 
     def answer(self, leader: int, message: Message) -> None:
-        """Put this member's report into an answer when that leader does not have it, and its clock when it asked."""
+        """Add this member's status report, if new to the leader, and its clock, if requested, to a heartbeat reply."""
         told = (leader, message["term"], self.report)
         if told != self._told_leader:
             self._told_leader = told

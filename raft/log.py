@@ -1,6 +1,7 @@
-"""The replicated log as the rest of the program sees it: commit, barrier, state, watch, status.
+"""Public async API of the replicated database: commit, read barrier, state, watch and status.
 
-Owns the trio side of the driver: when it steps, who waits for it, and the threads of its disk."""
+Runs the synchronous Raft state machine under trio and manages its disk threads.
+"""
 
 import random
 import time
@@ -36,9 +37,9 @@ BARRIER_TIMEOUT = 0.5
 
 
 class Log:
-    """A member's log. Make one with `create`, `open` or `join`, then `await nursery.start(log.run)`.
+    """This member's Raft node. Construct it with `create`, `open` or `join`, then start `run` in a nursery.
 
-    `off` names rules that are switched off in this process, and `sync`: for tests, which must find that.
+    `off` is for tests only: it names safety checks (or "sync") to disable in this process.
     """
 
     off: ClassVar[frozenset[str]] = frozenset()
@@ -51,10 +52,16 @@ class Log:
         copy_until: int = 0,
         bookmark: Bookmark | None = None,
     ) -> None:
-        """Opens what `directory` holds; raises framing.Damaged, with a message that says how to go on.
+        """Open the Raft log in `directory`.
 
-        `dial(member)` gives a stream to a member, or raises OSError or trio.BrokenResourceError; without it links come
-        by `serve` alone. The first step applies all up to a `bookmark`, if the log holds its entry."""
+        Args:
+            dial: Opens a stream to a member, or raises OSError or trio.BrokenResourceError. If None, only connections
+                passed to `serve` are used.
+            bookmark: The first step applies the log up to this entry, if the log contains it.
+
+        Raises:
+            Damaged: The files are corrupt. The message describes how to recover.
+        """
         self._disk = Directory(directory, sync="sync" not in self.off)
         self._workers = ThreadWorker("raft journal"), ThreadWorker("raft snapshot")
         self._ends_well = self._closed = False
@@ -77,8 +84,8 @@ class Log:
             self._close()
             raise
         self.identity = self._driver.identity
-        self.doubts = self._driver.removals.doubts  # whether others say that a member was removed
-        self.vouched = self._driver.removals.vouched  # whose key it is, as others say
+        self.doubts = self._driver.removals.doubts  # Whether peers report a member as removed.
+        self.vouched = self._driver.removals.vouched  # The member that peers report as the owner of a key.
         self._told = self._driver.journal.members.all
         self.past = Past(self._disk, self._driver.archive, self._workers[1], self._step_soon)
         self._transport = Transport(self.identity, dial, self._receive, self._link, self._on_newer_epoch, self._is_gone)
@@ -91,8 +98,14 @@ class Log:
     def create(
         cls, directory: Path, *, cluster: str, initial: Transaction, member: int = 1, dial: Dial | None = None
     ) -> Self:
-        """A new cluster of one voter, whose first entry is `initial`: it must contain the document of that member.
-        FileExistsError if there is a log already."""
+        """Create a new cluster with a single voter.
+
+        Args:
+            initial: First transaction. It must write that member's record.
+
+        Raises:
+            FileExistsError: The directory already contains a Raft log.
+        """
         first = apply(State(), 1, [initial]).state
         if membership.configuration(first) != Members((member,)):
             raise ValueError(f"the first transaction must make member {member}, and only it, a voter")
@@ -103,12 +116,16 @@ class Log:
     def open(
         cls, directory: Path, dial: Dial | None = None, limits: Limits | None = None, bookmark: Bookmark | None = None
     ) -> Self:
-        """The log that `directory` holds; FileNotFoundError if there is none."""
+        """Open an existing Raft log.
+
+        Raises:
+            FileNotFoundError: The directory contains no Raft log.
+        """
         return cls(directory, dial, limits, bookmark=bookmark)
 
     @classmethod
     def join(cls, directory: Path, *, cluster: str, member: int, epoch: int = 1, dial: Dial | None = None) -> Self:
-        """An empty log that will receive everything as a learner, from the members that link to it."""
+        """Create an empty Raft log for a new learner, to be filled by the members that connect to it."""
         segments.create_in(directory, Identity(cluster, epoch, member), Members(), None)
         return cls(directory, dial)
 
@@ -123,27 +140,33 @@ class Log:
         index: int,
         dial: Dial | None = None,
     ) -> Self:
-        """Like `join`, for a member whose store was lost, after the others have committed that it has no vote; it dials
-        the `others`.
+        """Create an empty Raft log for a member that lost its database, and connect to the members in `others`.
 
-        `term` and `index` are of that commit or later: until the log holds `index` this member must not be restarted
-        on it, since the configurations before it say that it votes (raft/DESIGN.md, "A member that lost its log").
+        The cluster must already have committed this member's demotion, at or before `term` and `index`. Do not restart
+        the member on this log until it reaches `index`, because earlier configurations still list it as a voter
+        (raft/DESIGN.md).
         """
         segments.create_in(directory, identity, Members((), tuple(sorted(others))), None, lost_term=term)
         return cls(directory, dial, copy_until=index)
 
-    # What others call.
+    # Public API.
 
     @property
     def state(self) -> State:
-        """The newest state that was applied here: a snapshot that stays as it is."""
+        """Immutable snapshot of the most recently applied database state."""
         return self._driver.state
 
     async def commit(self, transaction: Transaction, timeout: float = COMMIT_TIMEOUT) -> Outcome:
-        """The outcome, after it was applied here. TooLarge, NotProposed, DiskFull, Outdated, Superseded (surely not
-        done), OutcomeUnknown (repeat it with the same id), MembershipRefused."""
-        if self._closed:  # Another one is about to take its place.
-            raise NotProposed((), "this log has ended")
+        """Commit a transaction, and return its outcome once it has been applied on this member.
+
+        Raises:
+            OutcomeUnknown: The transaction may have been committed. Retry it with the same ID.
+            MembershipRefused: The transaction makes an invalid membership change.
+            LogError: For `TooLarge`, `NotProposed`, `DiskFull`, `Outdated` and `Superseded`, the transaction was
+                certainly not committed.
+        """
+        if self._closed:  # Another instance is about to replace this one.
+            raise NotProposed((), "the Raft node has stopped")
         driver = self._driver
         free = 0 if driver.disk_full else self.past.room()
         data = driver.proposals.admit(transaction, driver.state, driver.missing, free)
@@ -155,7 +178,7 @@ class Log:
             arrived.set()
 
         waiter = driver.proposals.propose(transaction, data, listener)
-        self._step_soon()  # `Driver.step` takes it from there to the leader, and from the log into the state.
+        self._step_soon()  # `Driver.step` forwards the transaction to the leader and later applies it.
         try:
             with trio.move_on_after(timeout):
                 await arrived.wait()
@@ -164,10 +187,12 @@ class Log:
         return driver.proposals.conclude(waiter, results)
 
     async def barrier(self, timeout: float = BARRIER_TIMEOUT) -> None:
-        """Return when all that was committed anywhere before this call is applied here; else raise Stale.
+        """Wait until this member has applied everything that was committed before the call (linearizable read).
 
-        At once when no majority can be reached, or this program cannot apply it, unless the caller has all the time
-        (`caught_up`)."""
+        Raises:
+            Stale: The timeout expired. With a finite timeout, this is raised immediately if there is no quorum or this
+                member cannot apply entries.
+        """
         if self._driver.is_unconfirmable:
             if timeout < float("inf"):
                 raise Stale(self.state.index)
@@ -186,39 +211,43 @@ class Log:
             raise Stale(self.state.index)
 
     async def caught_up(self, *, known: bool = False) -> None:
-        """Return when all that was committed before is on this disk, however late; `known`: a start will apply it."""
+        """Wait, without a timeout, until all entries committed before the call are on this member's disk.
+
+        With `known`, also wait until the commit index is on disk, so that a restart will apply those entries.
+        """
         await self.barrier(float("inf"))
         index, journal = self.state.index, self._driver.journal
         await self._conditions.until(lambda: (journal.commit_durable if known else journal.durable) >= index)
 
     def watch(self, *tables: str) -> Watch:
-        """`async with log.watch() as changes: async for change in changes`: each Change behind now, or a Reset.
+        """Subscribe to database changes, optionally only to those that touch one of `tables`.
 
-        `tables`: only what touches a document of one of these; nobody is woken for the rest."""
+        Use as `async with log.watch() as changes: async for change in changes`. Each item is a `Change` or a `Reset`.
+        """
         return Watch(self._watchers, frozenset(tables))
 
     async def news(self, index: int) -> bool:
-        """Return when something behind `index` was applied here; False: this log has ended, nothing more comes."""
+        """Wait until an entry after log index `index` is applied. Return False if the Raft node has stopped."""
         await self.until(lambda: self.state.index > index)
         return not self._closed
 
     async def until(self, condition: Callable[[], bool]) -> bool:
-        """Return when a condition holds, which is asked after each step; False: this log has ended before."""
+        """Wait until a predicate, checked after each Raft step, is true. Return False if the node stops first."""
         await self._conditions.until(lambda: condition() or self._closed)
         return condition()
 
     @property
     def is_removed(self) -> bool:
-        """Whether the others have said that this is no member any more."""
+        """Whether other members have reported that this member was removed from the cluster."""
         return self._driver.halt.removed
 
     @property
     def is_superseded(self) -> bool:
-        """Whether the cluster was recovered without this member."""
+        """Whether a cluster recovery has excluded this member."""
         return self._driver.halt.superseded
 
     def changes_since(self, index: int) -> tuple[Change, ...] | None:
-        """The changes behind `index` that are still in memory; None when some are not."""
+        """Return the changes after log index `index`, or None if some of them are no longer in memory."""
         return self._driver.recent.since(index)
 
     def status(self) -> Status:
@@ -229,12 +258,14 @@ class Log:
         return self._driver.core.is_leader
 
     async def leading(self) -> None:
-        """Return when this member leads and knows what is committed: at once, or when that comes about. It may be over
-        at any time."""
+        """Wait until this member is the leader and has committed an entry in its term.
+
+        Leadership may be lost again at any time.
+        """
         await self._leads.wait()
 
     def caught_up_members(self) -> frozenset[int]:
-        """As leader: the members whose disks keep up with the log; empty elsewhere."""
+        """Return the members whose disks keep up with the Raft log, or an empty set if this is not the leader."""
         driver = self._driver
         if not driver.core.is_leader:
             return frozenset()
@@ -242,45 +273,52 @@ class Log:
         return frozenset(member for member in others if driver.core.keeps_up(member)) | {self.identity.member}
 
     def stuck_members(self) -> frozenset[int]:
-        """As leader: the members whose disks have taken nothing for long; empty elsewhere."""
+        """Return the members that are ten seconds behind in persisting the log. Empty if this is not the leader."""
         driver = self._driver
         others = driver.journal.members.all - {self.identity.member} if driver.core.is_leader else ()
         return frozenset(member for member in others if driver.core.is_stuck(member))
 
     def liveness(self) -> dict[int, float]:
-        """Seconds since each member was heard: by the leader, as its last heartbeat told, else by this member."""
+        """Return the seconds since each member was last heard from, by the leader or else by this member."""
         driver = self._driver
         return driver.liveness.ages(driver.journal.members.all, trio.current_time(), driver.core.leader)
 
     def skews(self) -> dict[int, float]:
-        """Seconds by which the wall clock of each member is ahead of the leader's, as far as the leader has told;
-        wrong by at most half of TRIP_LIMIT."""
+        """Return how many seconds each member's wall clock is ahead of the leader's.
+
+        The error is at most half of `TRIP_LIMIT`.
+        """
         return dict(self._driver.liveness.skews)
 
     def report(self, payload: bytes) -> None:
-        """What this member lets all others know of itself, by the leader's heartbeats; small, opaque, not logged."""
+        """Set this member's small, opaque status report, which is spread by heartbeats and not by the Raft log."""
         self._driver.liveness.report = payload
 
     def reports(self) -> dict[int, bytes]:
-        """The newest report known of each member."""
+        """Return the latest known status report of each member."""
         liveness = self._driver.liveness
         return {**liveness.reports, liveness.own: liveness.report}
 
     async def serve(self, stream: trio.abc.Stream, member: int) -> None:
-        """Use an accepted stream of `member` until it breaks. Raises transport.BROKEN."""
+        """Exchange Raft messages with `member` over an accepted stream until the connection closes.
+
+        Raises one of the exceptions in `transport.BROKEN` when the stream fails.
+        """
         await self._transport.serve(stream, member)
 
     async def dismiss(self, stream: trio.abc.Stream, member: int) -> None:
-        """Tell one whose removal was applied here so, on an accepted stream, which is closed then. Raises
-        transport.BROKEN."""
+        """Tell a removed member over an accepted stream that it was removed, then close the stream.
+
+        Raises one of the exceptions in `transport.BROKEN` when the stream fails.
+        """
         await self._transport.dismiss(stream, member, {"type": "removed", "term": self._driver.core.term})
 
     def await_new_links(self) -> None:
-        """All links are about to break and to be dialled again: for a moment commits wait, and are not refused."""
+        """Announce that all peer connections are about to be reopened, so that commits wait briefly and do not fail."""
         self._driver.links_awaited_since = trio.current_time()
 
     async def hand_over(self, timeout: float = 3.0) -> bool:
-        """As leader: let another voter lead. False when there is none or it did not come about."""
+        """Transfer leadership to another voter. Return False if this member is still the leader afterwards."""
         self._driver.election.hand_over(trio.current_time(), self._driver.connected)
         self._step_soon()
         with trio.move_on_after(timeout):
@@ -288,22 +326,25 @@ class Log:
         return not self.is_leader
 
     def position(self) -> Position:
-        """How much of the log this member holds, committed or not."""
+        """Return the term and index of this member's last log entry, committed or not."""
         return Position(self._driver.journal.last_term, self._driver.journal.last)
 
     def bookmark(self) -> Bookmark | None:
-        """Of the applied state, for `open`; None when none is needed, or the full disk could not catch up with it."""
+        """Return the applied-index watermark to pass to `open`, or None if none is needed or the disk is full."""
         return None if self._driver.disk_full else self._driver.journal.bookmark(self.state.index)
 
     def back_up(self) -> Iterator[bytes]:
-        """The applied state as a file (`recovery.read_backup`), a frame at a time."""
+        """Yield a backup of the applied database state, frame by frame. `recovery.read_backup` reads it."""
         return back_up(self.identity, self._driver.journal, self.state)
 
-    # The loop.
+    # Main loop.
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Take part until cancelled. Started when a cluster of one has applied all, else what it knew as committed.
-        Ends by raising when the disk fails: nothing may be acknowledged after that."""
+        """Run the Raft node until cancelled.
+
+        Startup is reported once the entries known to be committed are applied; for a sole voter that is the whole log.
+        A disk failure raises, because nothing may be acknowledged after it.
+        """
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
@@ -312,7 +353,7 @@ class Log:
                 await self._loop(task_status)
         finally:
             self._nursery = None
-            self._transport.close()  # accepted streams belong to tasks of others
+            self._transport.close()  # Accepted streams are served by other tasks.
             self._close()
 
     async def _loop(self, task_status: trio.TaskStatus[None]) -> None:
@@ -327,14 +368,15 @@ class Log:
             try:
                 with trio.move_on_at(self._due):
                     await self._wake.wait()
-                if trio.current_time() - self._due > LATE:  # After a long pause the sockets come before any deadline.
+                # After a long stall, read the sockets before checking timeouts.
+                if trio.current_time() - self._due > LATE:
                     await trio.lowlevel.checkpoint()
             except trio.Cancelled:
                 self._ends_well = True
                 raise
 
     def _step_soon(self) -> None:
-        """There is something to do: the step is due now."""
+        """Wake the Raft loop to run a step now."""
         if not self._wake.is_set():
             self._due = min(self._due, trio.current_time())
             self._wake.set()
@@ -361,7 +403,7 @@ class Log:
             for watch in self._watchers:
                 watch.add(change, tables)
         if driver.halt.superseded:
-            self._transport.close()  # with its votes and acknowledgements the others could go on in the old epoch
+            self._transport.close()  # Its votes and acknowledgements could keep the old epoch alive.
         told = self._told if driver.guard.is_behind_its_loss else frozenset[int]()
         wanted = membership.neighbours(driver.journal.members, self.identity.member, told, driver.missing)
         neighbours = frozenset() if driver.halt.removed or driver.halt.superseded else wanted
@@ -389,11 +431,11 @@ class Log:
         self._step_soon()
 
     def _close(self) -> None:
-        """End the threads. After a cancellation, not a failure, what is left is written."""
+        """Stop the disk threads. Pending data is written after a cancellation, but not after a failure."""
         try:
             with closing(self._workers[0]), closing(self._workers[1]):
                 for worker in self._workers if self._ends_well else ():
-                    worker.collect_all()  # while they run: who hears that a job is done may submit the next
+                    worker.collect_all()  # Before the threads stop: a completion callback may submit another job.
             if self._ends_well:
                 self._driver.finish()
         finally:

@@ -1,6 +1,4 @@
-"""Who is in the cluster, read from the documents of table `members`: the Raft configuration follows from them.
-
-Owns what phases and votes mean for Raft and which change comes next; refuses to write documents: the node does."""
+"""Derive the Raft configuration from the `members` table, and plan voter promotions and demotions."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -16,8 +14,7 @@ VOTING = ("member", "leaving")
 
 
 class Member(msgspec.Struct, frozen=True):
-    """What raft reads of a member document: msgpack with `phase` and `voter`, and a `fingerprint` that is only passed
-    on. The other fields are the node's."""
+    """The fields of a member record that the Raft layer reads. `fingerprint` is only passed on to peers."""
 
     phase: str = "member"
     voter: bool = False
@@ -28,36 +25,39 @@ _decoder = msgspec.msgpack.Decoder(Member)
 
 
 def neighbours(members: Members, own: int, told: frozenset[int], missing: Collection[int]) -> frozenset[int]:
-    """Whom a member keeps links to: who has no vote needs them to those that can lead only, unless most of them are
-    `missing`: the others may know who has replaced them. A copy that begins anew stays with whom it was `told` of,
-    since the configurations of its past may lack who leads now."""
+    """Return the members that this member should keep Raft connections to.
+
+    A learner connects only to voters, unless a majority of them is unreachable (`missing`); other learners may then
+    know their replacements. Members in `told` are always included, because the old configurations in a log that is
+    being resynchronized may lack the current leader.
+    """
     among_learners = own not in members.voters and bool(members.voters) and not missing
     return told | (frozenset(members.voters) if among_learners else members.all)
 
 
 def members_in(state: State) -> dict[int, Member]:
-    """All member documents, the removed included, by number."""
+    """Return all member records by member ID, including those of removed members."""
     return {int(name): _decoder.decode(document.value) for name, document in state.group(TABLE, "").items()}
 
 
 def is_removed(state: State, member: int) -> bool:
-    """Whether a member was taken out; one that is not known yet was not."""
+    """Return whether a member is recorded as removed. An unknown member ID is not."""
     document = state.get(TABLE, "", str(member))
     return document is not None and _decoder.decode(document.value).phase == "removed"
 
 
 def removed(state: State) -> tuple[int, ...]:
-    """The numbers of all that were taken out."""
+    """Return the IDs of all removed members."""
     return tuple(number for number, member in members_in(state).items() if member.phase == "removed")
 
 
 def keys(state: State) -> dict[str, int]:
-    """The numbers of those that were not, by their fingerprints."""
+    """Return a map from key fingerprint to member ID for all members that have not been removed."""
     return {member.fingerprint: number for number, member in members_in(state).items() if member.phase != "removed"}
 
 
 def configuration(state: State) -> Members:
-    """Who votes and who receives the log. `voter` means nothing before a joiner has become a member."""
+    """Return the voters and learners defined by the member records. A member that is still joining never votes."""
     documents = members_in(state)
     voters = [number for number, member in documents.items() if member.voter and member.phase in VOTING]
     receivers = [number for number, member in documents.items() if member.phase in RECEIVING]
@@ -69,13 +69,16 @@ def concerns_members(transaction: Transaction) -> bool:
 
 
 def refusal(old: Members, new: Members, leader: int) -> str | None:
-    """Why the leader must not append this change; None: it may. Majorities must overlap (paper 6)."""
+    """Return why the leader must reject a membership change, or None if the change is allowed.
+
+    The old and new majorities must overlap (Raft paper, section 6).
+    """
     if not new.voters:
-        return "a cluster needs a voter"
+        return "the cluster must have at least one voter"
     if len(set(old.voters) ^ set(new.voters)) > 1:
-        return "the vote of one member can be changed at a time"
+        return "only one voter can be added or removed at a time"
     if leader not in new.voters:
-        return "the leader cannot give up its own vote: it hands over the lead first"
+        return "the leader cannot be demoted: transfer leadership first"
     gone = old.all - new.all
     if gone & set(old.voters):
         return "a voter must be demoted before it is removed"
@@ -84,7 +87,7 @@ def refusal(old: Members, new: Members, leader: int) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class VoteChange:
-    """Put `voter` into the document of `member`, expecting its revision."""
+    """Planned step: promote or demote `member` by setting `voter` in its record, with a revision check."""
 
     member: int
     voter: bool
@@ -92,23 +95,26 @@ class VoteChange:
 
 @dataclass(frozen=True, slots=True)
 class HandOver:
-    """The leader is the one to lose its vote: another must lead first (`Log.hand_over`)."""
+    """Planned step: transfer leadership, because the leader is the next voter to be demoted."""
 
 
 def plan(
     state: State, max_voters: int, reachable: Collection[int], caught_up: Collection[int], leader: int
 ) -> VoteChange | HandOver | None:
-    """The next single step towards the wanted voters, for the leader to make; None when they are as they should be.
+    """Return the leader's next step toward the desired set of voters, or None if no change is needed.
 
-    Wanted is the largest odd number, up to `max_voters`, that there are voters and reachable spares for, with those
-    that fetch a lost store and will be spares again (until then they are like voters that are away): so an even number
-    is only passed through. Where it would cost a member that is there its vote, one that is away gets a vote as well:
-    a majority of three is two, as of two, but then any two of the three will do. Voters that leave give up their vote
-    once they are replaced, after those that are away: one that goes first would leave no majority behind. A voter that
-    is away is replaced by a reachable spare, which is promoted before the absent one is demoted.
+    The target is the largest odd number up to `max_voters` that current voters and reachable spares can fill.
+    Resynchronizing members count like offline voters. An even number of voters is only transitional. Rather than demote
+    an online member to reach an odd number, an offline one is promoted: the quorum is two for both two and three
+    voters, but with three, any two suffice.
 
-    `reachable` are those that were heard lately, with `leader`; a spare must be among `caught_up`
-    (`Log.caught_up_members()`) as well, since a new voter that is far behind would keep every commit waiting.
+    An offline voter is replaced by promoting a spare first and demoting it afterwards. Leaving voters are demoted once
+    they are replaced, and after offline voters, so that quorum is preserved.
+
+    Args:
+        reachable: Members heard from recently, including the leader.
+        caught_up: Members whose logs are up to date. A spare must be among them, since a lagging voter would stall
+            commits.
     """
     documents = members_in(state)
     voters = [number for number, member in sorted(documents.items()) if member.voter and member.phase in VOTING]

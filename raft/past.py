@@ -1,6 +1,4 @@
-"""The history as the rest of the program asks for it: read beside the work, made whole from other members, pruned.
-
-Owns the trio side of the archive; refuses to fetch anything, and to know what the documents mean."""
+"""Async interface for reading, backfilling and pruning the on-disk change history."""
 
 import errno
 from collections.abc import Callable, Iterable
@@ -17,22 +15,25 @@ from lxdnode.raft.worker import Worker
 
 T = TypeVar("T")
 FLUSH_LIMIT = 2.0
-SPARE = 64 * 1024 * 1024  # with fewer free bytes no gap is filled: it may be what a full disk has given up
+SPARE = 64 * 1024 * 1024  # Minimum free bytes for backfill. The gap may have been made to free disk space.
 
 
 class Past:
-    """The history of one log. `wake` makes the driver step."""
+    """Async access to the change history of one Raft node. `wake` triggers a Raft step."""
 
     def __init__(self, disk: Directory, kept: Archive, worker: Worker, wake: Callable[[], None]) -> None:
         self._disk = disk
         self._archive = kept
         self._worker = worker
         self._wake = wake
-        self._shed_at: float | None = None  # None: the last change found room
+        self._shed_at: float | None = None  # None if the last write found enough free space.
 
     def room(self) -> int:
-        """The free bytes that a change finds. With too few the history makes room for the next one: a change that is
-        refused never reaches the journal, which so does not find that the disk is full."""
+        """Return the free disk space in bytes, and start deleting old history if it is low.
+
+        Transactions rejected for lack of space never reach the write-ahead log, so its full-disk handling would not be
+        triggered.
+        """
         free, now = self._disk.free, trio.current_time()
         if free >= ROOM:
             self._shed_at = None
@@ -43,42 +44,50 @@ class Past:
 
     @property
     def is_cramped(self) -> bool:
-        """Whether the last change found too little room, and there is no more by now."""
+        """Whether disk space was too low for the last write and still is."""
         return self._shed_at is not None and self._disk.free < ROOM
 
     @property
     def unread(self) -> OSError | None:
-        """Why the newest file could not be read when the log was opened; None: it could."""
+        """Error that prevented reading the newest history file at startup, or None."""
         return self._archive.files.unread
 
     async def read(self, job: Callable[[Disk], T]) -> T:
-        """What `job` makes of the files (`archive.forwards` and the like), in a thread. All that was applied before the
-        call is in them, unless the disk does not take it. OSError when the log is closed."""
+        """Flush the history to disk, then run `job` on the history files in a thread and return its result.
+
+        The files include everything applied before the call, unless writing them fails.
+
+        Raises:
+            OSError: The Raft node is closed.
+        """
         await self._flush()
         return await trio.to_thread.run_sync(job, self._disk)
 
     async def page(self, after: int) -> list[Chunk]:
-        """The next part of what is known behind an index; empty at the end."""
+        """Return the next page of history after log index `after`, or an empty list at the end."""
         return await self.read(lambda disk: next(archive.forwards(disk, after), []))
 
     async def gaps(self) -> list[tuple[int, int]]:
-        """What is not known here: behind the first index of each pair, up to the second."""
+        """Return the log index ranges (start, end] that are missing from the local history."""
         return await self.read(lambda disk: archive.gaps(disk, self._archive.written))
 
     async def insert(self, chunks: Iterable[Chunk]) -> None:
-        """Fill a gap with chunks that follow each other, from another member. OSError when the disk does not take
-        them, or is nearly full."""
+        """Fill a gap in the history with consecutive chunks from another member.
+
+        Raises:
+            OSError: The write failed, or the disk is nearly full.
+        """
         if self._disk.free < SPARE:
-            raise OSError(errno.ENOSPC, "this member has too little room for it")
+            raise OSError(errno.ENOSPC, "not enough free disk space on this member to store the history")
         kept = list(chunks)
         await self._do(lambda: self._archive.files.insert(kept))
 
     async def prune(self, before: float) -> None:
-        """Forget what is older than a time (seconds since the epoch): whole segments."""
+        """Delete the history segments that are entirely older than the Unix time `before`."""
         await self._do(lambda: self._archive.files.prune(before))
 
     async def _flush(self) -> None:
-        """Wait until the files have what was applied, or the disk does not take it."""
+        """Wait until all applied changes are in the history files, a write fails, or the flush times out."""
         wanted = self._archive.last
         with trio.move_on_after(FLUSH_LIMIT):
             while self._archive.written < wanted:
@@ -89,7 +98,7 @@ class Past:
                     return
 
     async def _do(self, job: Callable[[], None]) -> None:
-        """Have the disk's thread do something, behind what it was given before."""
+        """Run a job in the disk thread after all jobs already queued, and wait for it."""
         ended = trio.Event()
         failures: list[BaseException | None] = []
 

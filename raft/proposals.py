@@ -1,7 +1,7 @@
-"""Transactions on their way into the log: whether they are taken, those that wait here for their outcome, and those
-that the leader will append.
+"""Admit transactions, forward them to the leader, batch them into log entries and deliver their outcomes.
 
-One entry carries all that wait. The local apply alone gives the outcome; until then they are proposed again by id."""
+An outcome is known only when the entry is applied locally. Until then, the transaction is resent under the same ID.
+"""
 
 from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import suppress
@@ -30,33 +30,35 @@ from lxdnode.raft.transaction import (
 
 RETRY = 0.3
 ROOM = 1024 * 1024
-"""Bytes that must be free for what makes new documents: a full disk is known before a transaction is on its way, and
-deletions find room."""
-_ENTRY_BYTES = ENTRY_LIMIT - TRANSACTION_LIMIT // 8  # leaves room for the framing
+"""Free bytes required for a transaction that creates records.
+
+The reserve detects a full disk before the transaction is proposed, and leaves space for deletions.
+"""
+_ENTRY_BYTES = ENTRY_LIMIT - TRANSACTION_LIMIT // 8  # Leaves space for framing.
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """The leader does not append it: the change of members that it makes is not allowed."""
+    """Proposal result: the leader rejected the transaction's membership change."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Unreachable:
-    """It was not proposed, since no majority can be reached: these voters are missing."""
+    """Proposal result: not proposed for lack of quorum. `missing` lists the unreachable voters."""
 
     missing: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Full:
-    """This member's disk is full: it was not proposed, or nobody can say for how long its outcome stays unknown."""
+    """Proposal result: the local disk is full. If the transaction was already proposed, its outcome is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Forgotten:
-    """A snapshot came in the place of the entries that it may have been in, and does not know its outcome any more."""
+    """Proposal result: the outcome is unknown, because an installed snapshot is too new to still record it."""
 
 
 Result = Outcome | Refused | Unreachable | Full | Forgotten
@@ -65,15 +67,15 @@ Listener = Callable[[Result], None]
 
 @dataclass(slots=True)
 class Waiter:
-    """A transaction whose outcome somebody here waits for; its listeners get it, or why there will be none."""
+    """A pending local transaction and the callbacks that are waiting for its result."""
 
     transaction: Transaction
-    data: bytes  # the same, encoded
+    data: bytes  # The encoded transaction.
     listeners: list[Listener] = field(default_factory=list)
-    proposed: bool = False  # whether it may be in a log
+    proposed: bool = False  # Whether it may already be in a Raft log.
     sent_at: float = float("-inf")
     sent_to: tuple[int | None, int] = (None, -1)
-    pause: float = RETRY  # grows: on a link that is only slow, the copies would hold up all else
+    pause: float = RETRY  # Doubles on each retry, so resends do not saturate a slow connection.
 
     def end(self, result: Result) -> None:
         for listener in self.listeners:
@@ -92,22 +94,29 @@ class Proposals:
     core: Core
     journal: Journal
     send: Callable[[int, Message], None]
-    linked: Set[int]  # the members that a message can be sent to now
+    linked: Set[int]  # Currently connected members.
     halt: Halt
     waiting: dict[str, Waiter] = field(default_factory=dict)
     _queue: dict[str, _Queued] = field(default_factory=dict)
     _logged: set[str] = field(default_factory=set)
     _term: int = -1
-    paused: bool = False  # while the lead is handed over
-    answered: bool = False  # whether somebody here got an outcome in this step
+    paused: bool = False  # Set during a leadership transfer.
+    answered: bool = False  # Whether a local caller received an outcome in this step.
 
     @property
     def own(self) -> int:
         return self.journal.identity.member
 
     def admit(self, transaction: Transaction, state: State, missing: tuple[int, ...], free: int) -> bytes:
-        """The encoded transaction, when it can be proposed. `missing`: the voters that a majority lacks; `free`: the
-        bytes that the disk has left. Raises what `Log.commit` does when it is surely not done."""
+        """Check that a transaction can be proposed, and return its encoding.
+
+        Args:
+            missing: The unreachable voters if there is no quorum, otherwise empty.
+            free: Free disk space in bytes.
+
+        Raises:
+            LogError: `TooLarge`, `Outdated`, `Superseded`, `NotProposed` or `DiskFull`.
+        """
         data = _checked(transaction)
         if self.halt.needs_level is not None:
             raise Outdated(self.halt.needs_level)
@@ -120,10 +129,16 @@ class Proposals:
         return data
 
     def conclude(self, waiter: Waiter, results: Sequence[Result]) -> Outcome:
-        """The outcome, or the error that says why there is none. `results` is empty when nothing came in time."""
+        """Return a transaction's outcome, or raise the error that explains why there is none.
+
+        `results` is empty if the wait timed out.
+        """
         if not results:
-            reasons = {None: "there is no leader", self.own: "the disks of the others take nothing"}
-            reason = reasons.get(self.core.leader, "it could not be sent to the leader in time")
+            reasons = {
+                None: "there is no leader",
+                self.own: "the other members are not writing new log entries to disk",
+            }
+            reason = reasons.get(self.core.leader, "the transaction could not be sent to the leader in time")
             raise OutcomeUnknown(waiter.transaction.id) if waiter.proposed else NotProposed((), reason)
         result = results[0]
         if isinstance(result, Refused):
@@ -140,13 +155,19 @@ class Proposals:
         return NotProposed(missing)
 
     def propose(self, transaction: Transaction, data: bytes, listener: Listener) -> Waiter:
-        """Propose it (`data` encodes it) and tell the listener; who repeats an id on its way waits for the same."""
+        """Queue a transaction, encoded as `data`, and register a callback for its result.
+
+        If a transaction with the same ID is already pending, the callback is added to that one.
+        """
         waiter = self.waiting.setdefault(transaction.id, Waiter(transaction, data))
         waiter.listeners.append(listener)
         return waiter
 
     def give_up(self, waiter: Waiter, listener: Listener) -> None:
-        """Nobody proposes it again once its last listener has gone; what was proposed may still be applied."""
+        """Unregister a result callback, and stop resending the transaction if it was the last one.
+
+        A transaction that was already proposed may still be applied.
+        """
         waiter.listeners.remove(listener)
         if not waiter.listeners and self.waiting.get(waiter.transaction.id) is waiter:
             del self.waiting[waiter.transaction.id]
@@ -154,14 +175,14 @@ class Proposals:
                 self._queue.pop(waiter.transaction.id, None)
 
     def step(self, now: float, state: State) -> None:
-        """Bring what waits here to the leader, again after a while, on a new link, or when the leader changed."""
+        """Send pending transactions to the leader, and resend them after a timeout, reconnect or leader change."""
         if self.core.term != self._term:
             self._term = self.core.term
             self._queue.clear()
             self._logged.clear()
         leader = (self.core.leader, self.core.term)
         if leader[0] is None or (leader[0] != self.own and leader[0] not in self.linked):
-            return  # what is not sent is surely in no log
+            return  # An unsent transaction is certainly in no log.
         ready = self.waiting.values() if leader[0] == self.own else self._oldest()
         due = [w for w in ready if w.sent_to != leader or now - w.sent_at > w.pause]
         for waiter in due:
@@ -174,14 +195,17 @@ class Proposals:
             self._forward(leader[0], [waiter for waiter in due if not self._answer(waiter, state)])
 
     def forget_link(self, member: int) -> None:
-        """What was sent to a member may be lost with its link."""
+        """Mark the transactions sent to a member for resending, because its connection was lost."""
         for waiter in self.waiting.values():
             if waiter.sent_to[0] == member:
                 waiter.sent_to = (None, -1)
 
     def _oldest(self) -> Iterator[Waiter]:
-        """Those that may be on their way to the leader at once. More would hold up this member's acknowledgements,
-        without which it learns no outcome, or break the link."""
+        """Yield the oldest pending transactions, up to the in-flight byte limit.
+
+        Sending more would break the connection or delay this member's acknowledgements, without which it receives no
+        outcomes.
+        """
         size = 0
         for waiter in self.waiting.values():
             size += len(waiter.data)
@@ -190,7 +214,7 @@ class Proposals:
             yield waiter
 
     def _answer(self, waiter: Waiter, state: State) -> bool:
-        """Ends one that was applied here already; whether it was."""
+        """Complete a pending transaction if it has already been applied locally, and return whether it was."""
         outcome = state.answer(waiter.transaction.id)
         if outcome is not None:
             self.applied(waiter.transaction.id, outcome)
@@ -206,7 +230,7 @@ class Proposals:
             self.send(leader, {"type": "propose", "transactions": [waiter.data for waiter in batch]})
 
     def on_forwarded(self, member: int, transactions: list[bytes], state: State) -> None:
-        """What cannot be decoded must not get into the log, where every member would stumble over it."""
+        """Queue transactions forwarded by a follower. Undecodable ones are dropped, as they would break every member."""
         if self.core.is_leader and self.core.term == self._term:
             for data in transactions:
                 with suppress(msgspec.DecodeError):
@@ -215,7 +239,10 @@ class Proposals:
                         self._enqueue(transaction, data, member)
 
     def _is_on_its_way(self, outcome: Outcome | None, member: int) -> bool:
-        """Whether a member has yet to get the entry with an outcome. Another entry would only come behind that one."""
+        """Return whether a transaction was applied in a log entry that `member` has not yet acknowledged.
+
+        Appending it again would not get the outcome to that member any sooner.
+        """
         return outcome is not None and outcome.index > self.core.match(member)
 
     def _enqueue(self, transaction: Transaction, data: bytes, origin: int) -> None:
@@ -223,8 +250,11 @@ class Proposals:
             self._queue[transaction.id] = _Queued(transaction, data, origin)
 
     def take(self, state: State) -> bytes | None:
-        """As leader: the entry to append now, of all that wait. A change of members, or one that raises the level, goes
-        alone, into an empty pipe. What came from a member that is removed by now is dropped: it waited behind that."""
+        """Batch the queued transactions into the next log entry, or return None if none is ready. Leader only.
+
+        A membership or schema version change gets its own entry, once all earlier entries are applied. Transactions
+        from members that have since been removed are dropped.
+        """
         for identity in [one for one, queued in self._queue.items() if queued.origin not in self.journal.members]:
             del self._queue[identity]
         if not self._queue or self.paused:
@@ -249,19 +279,22 @@ class Proposals:
         return pack([queued.data for queued in chosen], level, members)
 
     def _take_alone(self, queued: _Queued, state: State) -> bytes | None:
-        """The outcome must be known before the append, since members count from there, and who does not know a level
-        stops before its entry, also when that writes nothing: so the log must be applied to its end. That also keeps
-        changes one at a time, and behind an entry of this term (paper 6)."""
+        """Build the log entry for a membership or schema version change, or return None if it waits or is rejected.
+
+        The outcome must be known before the append: a new configuration takes effect on append, and an outdated member
+        halts at the entry even if it writes nothing. The whole log must therefore be applied first. This also
+        serializes changes and places them after an entry of the current term (Raft paper, section 6).
+        """
         if self.journal.last != self.core.applied or not self.core.established:
             return None
         if queued.transaction.level > LEVEL:
-            self._refuse(queued, f"this member knows level {LEVEL}, not {queued.transaction.level}")
+            self._refuse(queued, f"this member supports schema version {LEVEL}, not {queued.transaction.level}")
             return None
         after = apply(state, self.journal.last + 1, [queued.transaction]).state
         try:
             members = membership.configuration(after)
-        except ValueError as error:  # msgspec's are among them
-            self._refuse(queued, f"a member document cannot be read: {error}")
+        except ValueError as error:  # Includes msgspec errors.
+            self._refuse(queued, f"cannot decode a member record: {error}")
             return None
         if members == self.journal.members:
             return self._take([queued], after.level)
@@ -279,25 +312,28 @@ class Proposals:
             self.send(queued.origin, {"type": "refused", "id": queued.transaction.id, "reason": reason})
 
     def on_refused(self, member: int, identity: str, reason: str) -> None:
-        """The word of a former leader does not count once another one was asked, who may have appended it."""
+        """Handle a leader's rejection of a transaction.
+
+        The rejection is ignored if the transaction has since been sent to another leader, which may have appended it.
+        """
         waiter = self.waiting.get(identity)
         if waiter is not None and waiter.sent_to[0] == member:
             del self.waiting[identity]
             waiter.end(Refused(reason))
 
     def look_up(self, state: State) -> None:
-        """What waits may have been applied in entries that a snapshot took the place of."""
+        """Resolve the pending transactions whose log entries may have been replaced by an installed snapshot."""
         for waiter in list(self.waiting.values()):
             is_forgotten = waiter.proposed and waiter.transaction.born + 1 < state.first_answered
             if not self._answer(waiter, state) and is_forgotten:
                 self._fail([waiter], Forgotten())
 
     def fail_unproposed(self, result: Unreachable | Full) -> None:
-        """What is surely in no log ends here."""
+        """Fail all pending transactions that have certainly not reached any Raft log."""
         self._fail([waiter for waiter in self.waiting.values() if not waiter.proposed], result)
 
     def fail_all(self, result: Full) -> None:
-        """Nobody waits any longer; what was proposed may still be applied."""
+        """Fail all pending transactions. Those already proposed may still be applied."""
         self._fail(list(self.waiting.values()), result)
 
     def _fail(self, waiters: list[Waiter], result: Result) -> None:
@@ -317,14 +353,16 @@ class Proposals:
 
 
 def _adds(state: State, transaction: Transaction) -> bool:
-    """Whether a transaction makes a document that there was not."""
+    """Return whether a transaction creates a new record."""
     puts = (write for write in transaction.writes if isinstance(write, Put))
     return any(state.get(put.table, put.group, put.name) is None for put in puts)
 
 
 def _checked(transaction: Transaction) -> bytes:
     if transaction.level > LEVEL:
-        raise ValueError(f"transaction of level {transaction.level}: this version knows {LEVEL}")
+        raise ValueError(
+            f"transaction requires schema version {transaction.level}, but this version of lxd-node supports {LEVEL}"
+        )
     data = encode(transaction)
     if len(data) > TRANSACTION_LIMIT:
         puts = [write for write in transaction.writes if isinstance(write, Put)]

@@ -1,6 +1,8 @@
-"""Linearizable reads without log writes: a barrier names an index that was committed when a majority still followed.
+"""Linearizable reads without log writes (Raft's ReadIndex).
 
-Owns barriers, asked here or by other members, on their way through read rounds; concurrent ones share a round."""
+For each read barrier, the leader notes its commit index and confirms with a round of heartbeats that a majority still
+follows it. Concurrent barriers share a round.
+"""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -13,7 +15,7 @@ RETRY = 0.15
 
 @dataclass(slots=True)
 class _Question:
-    """A barrier that a member waits for, at the leader: `index` is known once the leader is established."""
+    """A read barrier request pending at the leader. `index` is set once the leader has committed in its term."""
 
     member: int
     token: int
@@ -22,7 +24,7 @@ class _Question:
 
 
 class Reads:
-    """`begin` registers a barrier, `step` moves all of them on, `on_*` take the messages and echoes."""
+    """Tracks read barriers. `begin` registers one, `step` advances all, and the `on_*` methods handle messages."""
 
     def __init__(
         self, core: Core, journal: Journal, send: Callable[[int, Message], None], off: Collection[str] = ()
@@ -33,17 +35,17 @@ class Reads:
         self._off = off
         self._own = journal.identity.member
         self._new: list[Callable[[], None]] = []
-        self._asked: list[tuple[int, Callable[[], None]]] = []  # each with the first question that was asked for it
+        self._asked: list[tuple[int, Callable[[], None]]] = []  # Each with the token of its first request.
         self._asked_at = 0.0
         self._asked_leader: tuple[int | None, int] = (None, 0)
         self._token = 0
-        self._confirmed: list[tuple[int, Callable[[], None]]] = []  # wait for the local apply of an index
+        self._confirmed: list[tuple[int, Callable[[], None]]] = []  # Waiting for this index to be applied locally.
         self._questions: list[_Question] = []
         self._echoes: dict[int, int] = {}
         self._term = -1
 
     def begin(self, done: Callable[[], None]) -> None:
-        """Call `done` in a later step, when all that was committed before this call is applied here."""
+        """Register a read barrier that calls `done` once everything committed before this call is applied locally."""
         if "reads_are_confirmed" in self._off:
             self._confirmed.append((self._core.applied, done))
         else:
@@ -55,7 +57,7 @@ class Reads:
         self._confirmed = [(index, waiter) for index, waiter in self._confirmed if waiter != done]
 
     def forget(self, member: int) -> None:
-        """Its link broke: what it asked over it is void (a member that starts again counts its questions anew)."""
+        """Drop a member's pending barrier requests when it disconnects, because a restarted member reuses tokens."""
         self._questions = [question for question in self._questions if question.member != member]
 
     @property
@@ -64,7 +66,7 @@ class Reads:
 
     @property
     def is_current(self) -> bool:
-        """Whether a barrier has nothing to wait for: this member alone votes, and has applied all that is committed."""
+        """Whether a read barrier can be skipped: this member is the sole voter and has applied all committed entries."""
         core = self._core
         return self._journal.members.voters == (self._own,) and core.established and core.applied >= core.commit
 
@@ -82,7 +84,7 @@ class Reads:
         leader = (self._core.leader, self._core.term)
         lost = leader != self._asked_leader or now - self._asked_at > RETRY
         if self._asked and not lost:
-            return  # what is new joins the next question
+            return  # New barriers join the next request.
         if not self.pending or leader[0] is None:
             return
         self._token += 1
@@ -95,21 +97,24 @@ class Reads:
             self._send(leader[0], {"type": "barrier", "token": self._token})
 
     def on_question(self, member: int, token: int) -> None:
-        """A member asks; only a leader answers, and who is not stays silent: the asker tries again."""
+        """Handle a member's read barrier request. A non-leader ignores it, and the member retries."""
         if not self._core.is_leader:
             return
         self._core.round += 1
         index = self._core.commit if self._core.established else None
-        if index is None:  # on a full disk that lasts; the answer to the last question is one to all before it
+        if index is None:  # Can last long on a full disk. A reply to the latest request covers earlier ones.
             self.forget(member)
         self._questions.append(_Question(member, token, self._core.round, index))
 
     def on_echo(self, member: int, round_: int) -> None:
-        """A follower of this term has seen the round: no other leader had its vote when that began."""
+        """Record that a follower acknowledged a read round, so it had not voted for a newer leader when that began."""
         self._echoes[member] = max(round_, self._echoes.get(member, 0))
 
     def on_answer(self, token: int, index: int) -> None:
-        """It may be to a question that was asked again since: over a slow network all are."""
+        """Handle the leader's reply to a read barrier request.
+
+        The reply is valid even if the request has since been resent, as always happens on a slow network.
+        """
         self._confirmed += [(index, done) for first, done in self._asked if first <= token]
         self._asked = [(first, done) for first, done in self._asked if first > token]
 

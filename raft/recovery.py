@@ -1,7 +1,7 @@
-"""The store apart from its cluster: read and verified where it lies, and carried over into a new epoch.
+"""Read and verify a member's database offline, and copy it into a new epoch after quorum is lost.
 
-Owns what can be made of one member's files when no majority is left to agree; refuses to decide which survivor is the
-best, and what the members of the new epoch are (the node does, by `Position` and a transaction)."""
+The caller chooses the best surviving member by `Position` and supplies the new membership as a transaction.
+"""
 
 from collections import deque
 from collections.abc import Iterator
@@ -21,12 +21,12 @@ from lxdnode.raft.snapshot import UNFINISHED, SnapshotHead, name_of
 from lxdnode.raft.state import Applied, State, apply
 from lxdnode.raft.transaction import LEVEL, Members, Transaction, encode, level_of, pack, unpack
 
-SPARE = 8 * 1024 * 1024  # bytes that the copy of the history leaves free: the new epoch must take changes
+SPARE = 8 * 1024 * 1024  # Free bytes to leave when copying the history, so the new epoch can accept writes.
 
 
 @dataclass(frozen=True, order=True, slots=True)
 class Position:
-    """How much of the log a member holds: of two, the greater one lacks nothing that the other has (Raft, 5.4.1)."""
+    """Term and index of a member's last log entry. The greater position is the more up-to-date log (Raft, 5.4.1)."""
 
     term: int
     index: int
@@ -34,9 +34,11 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class Contents:
-    """What a store holds: the state after all of its entries, of which those above `commit` may never have been
-    acknowledged to anybody. How it came to be is told by the history on `disk`, and behind it by `tail`, which only the
-    journal has; a backup has neither."""
+    """Database contents read from a Raft directory or a backup.
+
+    `state` includes all log entries, although those above `commit` may never have been acknowledged. The change history
+    is on `disk` and continues in `tail`, which is rebuilt from the Raft log. A backup has neither.
+    """
 
     identity: Identity
     position: Position
@@ -47,7 +49,7 @@ class Contents:
 
 
 class _Reader:
-    """A directory that is only read."""
+    """Read-only `Disk` for a directory that a running daemon may be using."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -64,18 +66,21 @@ class _Reader:
             return file.read(size)
 
     def _refuse(self, name: str, *_: object) -> NoReturn:
-        raise PermissionError(f"{name} is only read")
+        raise PermissionError(f"{name} is opened read-only")
 
     append = truncate = sync = renew = publish = release = remove = _refuse
 
     def close(self) -> None:
-        """Nothing is held."""
+        """Do nothing: no files are kept open."""
 
 
 def read(directory: Path) -> Contents:
-    """What the store in `directory` holds, every checksum verified. It may be in use: then what is durable is read.
+    """Read the database in a Raft directory, verifying all checksums. The directory may be in use.
 
-    FileNotFoundError when there is none, Damaged with words that say how to go on."""
+    Raises:
+        FileNotFoundError: The directory contains no Raft log.
+        Damaged: The files are corrupt. The message describes how to recover.
+    """
     disk = _Reader(directory)
     journal, _files = segments.load(disk)
     state = State(index=journal.base)
@@ -94,43 +99,56 @@ def read(directory: Path) -> Contents:
 
 
 def _replay(journal: Journal, state: State) -> Iterator[tuple[bytes, Applied]]:
-    """Each entry behind a state, and what it did."""
+    """Apply the log entries that follow `state`, yielding each command with its result."""
     for command, index, _term in journal.entries(state.index + 1, journal.last):
         if level_of(command) > LEVEL:
             needed = level_of(command)
-            raise NewerFormat(f"entry {index} needs level {needed}, this version knows {LEVEL}", needed)
+            raise NewerFormat(
+                f"log entry {index} requires schema version {needed}, but this version of lxd-node supports {LEVEL}",
+                needed,
+            )
         applied = apply(state, index, unpack(command).transactions)
         state = applied.state
         yield command, applied
 
 
 def read_backup(data: bytes) -> Contents:
-    """What a backup holds, verified. Damaged when it is none, or not whole."""
+    """Decode and verify a database backup.
+
+    Raises:
+        Damaged: The data is not a backup, or is incomplete.
+    """
     try:
         head, state = snapshot.decode(data, "the backup")
     except msgspec.DecodeError as error:
-        raise Damaged(f"this is no backup of a store: {error}") from error
+        raise Damaged(f"not a valid database backup: {error}") from error
     return Contents(head.identity, Position(head.term, head.index), head.index, state)
 
 
 def back_up(identity: Identity, journal: Journal, state: State) -> Iterator[bytes]:
-    """The state as a file that `read_backup` reads, a frame at a time: each is a millisecond's work."""
+    """Encode a database state as a backup for `read_backup`, yielding after about each millisecond of work."""
     term = journal.term_at(state.index)
-    assert term is not None, "the journal reaches back to what was applied"
+    assert term is not None, "the Raft log contains the last applied entry"
     return snapshot.encode(
         SnapshotHead(identity, state.index, term, journal.members_at(state.index), state.level), state
     )
 
 
 def renew(target: Path, contents: Contents, epoch: int, change: Transaction) -> None:
-    """Begins a log in `target` whose only voter is the member of `contents.identity`: the state, and on it `change`,
-    which says so in the documents. Whoever is of an older epoch is refused by its streams.
+    """Create a Raft log for a new epoch in `target`, with the member that owns `contents` as the only voter.
 
-    ValueError when the state is not as `change` expects."""
+    Members of older epochs can no longer connect to it.
+
+    Args:
+        change: Transaction that records the new membership, applied on top of the recovered state.
+
+    Raises:
+        ValueError: `change` conflicts with the recovered state.
+    """
     index = contents.state.index + 1
     applied = apply(contents.state, index, [change])
     if not applied.keys:
-        raise ValueError(f"the change of epoch is refused: {applied.outcomes[0]}")
+        raise ValueError(f"cannot start the new epoch: the transaction was rejected: {applied.outcomes[0]}")
     identity = Identity(contents.identity.cluster, epoch, contents.identity.member)
     term, members = contents.position.term + 1, Members((identity.member,))
     disk = Directory(target)
@@ -149,7 +167,7 @@ def _archived(index: int, change: Transaction, applied: Applied) -> Archived:
 
 
 def _write_history(disk: Directory, contents: Contents, last: Chunk) -> None:
-    """The history of the store before, which may reach further than its journal, and the change that ended it."""
+    """Copy the old database's history up to the recovered state, then append the recovery change `last`."""
     files = archive.Files(disk)
     pages = archive.forwards(contents.disk, 0, lenient=True) if contents.disk else iter(())
     before = (archive.clip(page, 0, contents.state.index) for page in pages)
@@ -158,7 +176,10 @@ def _write_history(disk: Directory, contents: Contents, last: Chunk) -> None:
 
 
 def _write_what_fits(disk: Directory, files: archive.Files, chunks: deque[Chunk]) -> None:
-    """On a nearly full disk the oldest goes, else these: the store before is kept, and has all of it."""
+    """Write history chunks. If disk space is low, delete older history, and failing that, skip the chunks.
+
+    Nothing is lost, because the old database is kept.
+    """
     for _ in range(2):
         try:
             if disk.free >= SPARE + sum(len(archive.encode(chunk)) for chunk in chunks):

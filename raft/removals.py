@@ -1,7 +1,8 @@
-"""Who has left and who has come, as members tell each other before their logs agree.
+"""Exchange lists of removed members and member keys when peers connect, before their logs are in sync.
 
-A member that was away knows neither. One that was removed may be the first whom it meets, and one that has joined may
-lead (raft/DESIGN.md, "A member that was away"). Refuses to change the configuration, which the log does."""
+A member that was offline may first meet a peer that has since been removed, or a leader that has since joined (see
+raft/DESIGN.md). This gossip never changes the Raft configuration.
+"""
 
 from collections.abc import Collection
 from math import inf
@@ -11,33 +12,36 @@ from lxdnode.raft.core import Message
 from lxdnode.raft.journal import Journal
 from lxdnode.raft.state import State
 
-HEARING = 0.5  # seconds after its start in which a member follows nobody before all others have spoken
-ALONE = 3.0  # and before a majority has
-TICK = 0.05  # meanwhile it steps so often; of a longer pause, in which it could hear nobody, no more counts
+HEARING = 0.5  # Seconds after startup to wait for all other members before following a leader.
+ALONE = 3.0  # Seconds after startup to wait for a majority.
+TICK = 0.05  # Step interval during that wait. A longer stall counts only this much.
 _DECISIVE = frozenset(
     {"append_entries", "snapshot", "removed", "request_vote", "response_vote", "next_node_idx", "stale"}
 )
-"""What changes documents or the term, or parts a member from the others."""
+"""Message types that can change records or the term, or remove a member from the cluster."""
 
 
 class Removals:
-    """`greeting`, `tell` and `farewells` are about what was applied here, all else about what others say."""
+    """Tracks removed members, both from the local database and from what peers report.
+
+    `greeting`, `tell` and `farewells` use the local database. The other methods use the peers' reports.
+    """
 
     def __init__(self, journal: Journal, state: State, off: Collection[str] = ()) -> None:
         self._journal = journal
-        self.greeting: Message = {}  # the first word on every link
+        self.greeting: Message = {}  # First message on every connection.
         self._revision = -1
         self.renew(state)
         self._dismissed: set[int] = set()
         self._spoke: set[int] = set()
-        self._said: dict[int, frozenset[int]] = {}  # by each member: who was removed
-        self._keys: dict[int, dict[str, int]] = {}  # by each member: `membership.keys`
-        self._accused: frozenset[int] = frozenset()  # by anybody
-        self._listened = 0.0  # seconds since the start
+        self._said: dict[int, frozenset[int]] = {}  # Removed members, by reporting peer.
+        self._keys: dict[int, dict[str, int]] = {}  # Member keys, by reporting peer.
+        self._accused: frozenset[int] = frozenset()  # Reported as removed by any peer.
+        self._listened = 0.0  # Seconds since startup.
         self._is_open = self._is_credulous = "starts_hear_the_others" in off
 
     def renew(self, state: State) -> bool:
-        """Brings the greeting up to the documents; whether it has changed."""
+        """Rebuild the greeting message from the member records, and return whether it changed."""
         revision, before = state.group_revision(membership.TABLE, ""), self.greeting
         if revision == self._revision:
             return False
@@ -46,8 +50,11 @@ class Removals:
         return self.greeting != before
 
     def tell(self, state: State, member: int) -> bool:
-        """Whether it was removed, which it is told then. By what was applied, and thus committed: who is told gives up
-        what it has, and an entry may be cut."""
+        """Return whether a member was removed, and if so, queue a notification for it.
+
+        Only applied entries count: a notified member discards its state, and an uncommitted entry could still be
+        truncated.
+        """
         if member in self._journal.members or not self._journal.members.all:
             return False
         if removed := membership.is_removed(state, member):
@@ -55,48 +62,56 @@ class Removals:
         return removed
 
     def farewells(self) -> set[int]:
-        """Who is to be told now that it was removed."""
+        """Return and clear the set of members that must be told that they were removed."""
         dismissed, self._dismissed = self._dismissed, set()
         return dismissed
 
     def hear(self, member: int, greeting: Message) -> None:
-        """A member says who was removed and who is there, as far as it knows. Older versions tell no keys."""
+        """Record a peer's list of removed members and member keys. Older versions send no keys."""
         self._said[member], self._keys[member] = frozenset(greeting["members"]), greeting.get("keys", {})
         self._accused |= self._said[member]
 
     def doubts(self, member: int) -> bool:
-        """Whether another member says that this one was removed. Nobody can tell who of the two lies: when each says it
-        of the other, neither is believed. Who is known here to be removed is not asked."""
+        """Return whether any current member reports `member` as removed.
+
+        If two members report each other, both are distrusted, since it is impossible to tell which one is lying.
+        """
         if member not in self._accused or self._is_credulous:
             return False
         return any(member in gone and one in self._journal.members for one, gone in self._said.items())
 
     def vouched(self, fingerprint: str) -> int:
-        """The number of the member whose key this is by the word of those that are known here; 0 for none. Nobody whom
-        another calls removed vouches, or is vouched for. Of two numbers it is the newer: a server may join again."""
-        if not self._is_open:  # the others may yet say that who vouches was removed
+        """Return the ID of the member that owns a key fingerprint according to known peers, or 0 if there is none.
+
+        Members reported as removed are ignored both as sources and as results. If there are two IDs, the newer one
+        wins, because a server may rejoin.
+        """
+        if not self._is_open:  # Other peers may still report the source as removed.
             return 0
         believed = (keys for one, keys in self._keys.items() if one in self._journal.members and not self.doubts(one))
         numbers = (keys.get(fingerprint, 0) for keys in believed)
         return max((number for number in numbers if not self.doubts(number)), default=0)
 
     def count(self, seconds: float) -> None:
-        """So much time has passed since the last step."""
+        """Advance the startup timer by the time elapsed since the last Raft step."""
         self._listened += min(seconds, TICK)
 
     @property
     def pause(self) -> float:
-        """Seconds within which the next step is wanted."""
+        """Maximum seconds until the next Raft step while waiting for peers at startup."""
         return inf if self._is_open or self._listened >= ALONE else TICK
 
     def lets_speak(self, member: int, kind: str) -> bool:
-        """Whether a message is listened to."""
+        """Return whether to process a message of type `kind` from `member`."""
         self._is_open = self._is_open or self._have_spoken(member, self._listened)
         return kind == "gone" or not (self.doubts(member) or (kind in _DECISIVE and not self._is_open))
 
     def _have_spoken(self, member: int, age: float) -> bool:
-        """Whether enough have, this member included: of three voters a removed one and this one are a majority. The
-        first that each says is who was removed; a version that does not know this says anything else."""
+        """Record contact with `member`, and return whether enough peers have been heard to end the startup wait.
+
+        A majority is not enough at first: of three voters, this member and a removed one form a majority. A peer's
+        first message lists the removed members; from older versions, any message counts.
+        """
         self._spoke.add(member)
         members, own = self._journal.members, self._journal.identity.member
         spoke = sum(voter == own or voter in self._spoke for voter in members.voters)

@@ -1,6 +1,4 @@
-"""The journal's files: segments of framed records that are only appended to, one sync a record.
-
-Owns their names, sizes, torn ends and removal; refuses to judge what the records say."""
+"""Write-ahead log files: append-only segments of framed records, with one sync per record."""
 
 from contextlib import closing
 from pathlib import Path
@@ -14,7 +12,7 @@ from lxdnode.raft.journal import FORMAT, SEGMENT_LIMIT, Batch, Head, Identity, J
 from lxdnode.raft.transaction import LEVEL, Members
 
 FIRST_INDEX = 1
-"""Every log begins with pysyncobj's entry of index 1 and term 0."""
+"""Every Raft log starts with pysyncobj's entry at index 1, term 0."""
 _PREFIX = "journal-"
 _UNFINISHED = ".new"
 
@@ -29,25 +27,29 @@ def _segment_names(disk: Disk) -> list[str]:
 
 
 class Segments:
-    """Where the records go. `write` and `drop` block: the driver's disk thread calls them."""
+    """Segment files of the write-ahead log. `write` and `drop` block, so they run in the disk thread."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._starts: list[tuple[str, int]] = []  # each segment and the committed index with which it begins
+        self._starts: list[tuple[str, int]] = []  # Each segment's name and the committed index at which it starts.
         self._tail: Tail
-        self._found: tuple[int, bytes] | None = None  # the last record that a start read, behind its offset
+        self._found: tuple[int, bytes] | None = None  # Offset and bytes of the last record read at startup.
 
     @classmethod
     def create(cls, disk: Disk, head: Head) -> "Segments":
-        """The first segment of a new log; there must be none."""
+        """Create the first segment of a new write-ahead log. The directory must not contain one yet."""
         if _segment_names(disk):
-            raise FileExistsError("there is a journal in this directory already")
+            raise FileExistsError("this directory already contains a Raft log")
         segments = cls(disk)
         segments._begin(1, encode(Record(head.index, head=head)), head.index)
         return segments
 
     def write(self, batch: Batch) -> None:
-        """Append and sync, and before that what a start has read. OSError: the same batch may be tried again."""
+        """Append a batch to the write-ahead log and sync it. The first call also syncs the data read at startup.
+
+        Raises:
+            OSError: The write failed. The same batch can be retried.
+        """
         if self._found is not None:
             self._disk.renew(self._tail.name, *self._found)
             self._found = None
@@ -59,7 +61,7 @@ class Segments:
             self._tail.append(batch.data, sync=True)
 
     def drop(self, index: int) -> None:
-        """Remove the segments whose entries above `index` are all in later ones."""
+        """Delete the old log segments that are not needed to replay the entries after `index`."""
         while len(self._starts) > 1 and self._starts[1][1] <= index and discard(self._disk, self._starts[0][0]):
             del self._starts[0]
 
@@ -75,9 +77,12 @@ class Segments:
 def create(
     disk: Disk, identity: Identity, members: Members, initial: bytes | None = None, *, lost_term: int = 0
 ) -> None:
-    """Begin a log. `initial` is an encoded transaction that is its first entry, committed by its first voter.
+    """Create a new Raft log on disk.
 
-    A log in the place of a lost one begins in `lost_term` with its vote given: whom it voted for up to there is lost.
+    Args:
+        initial: Encoded transaction that becomes the first entry, to be committed by the first voter.
+        lost_term: Starting term of a log that replaces a lost one. Its vote counts as already cast, because earlier
+            votes are unknown.
     """
     term = 1 if initial is not None else lost_term
     vote = identity.member if term else None
@@ -92,7 +97,7 @@ def create(
 def create_in(
     directory: Path, identity: Identity, members: Members, initial: bytes | None, *, lost_term: int = 0
 ) -> None:
-    """As `create`, in a directory of the host."""
+    """Create a new Raft log in a directory. See `create` for the arguments."""
     with closing(Directory(directory)) as disk:
         create(disk, identity, members, initial, lost_term=lost_term)
 
@@ -102,12 +107,17 @@ def exists(disk: Disk) -> bool:
 
 
 def load(disk: Disk, limit: int = SEGMENT_LIMIT) -> tuple[Journal, Segments]:
-    """Read all segments, and write nothing. A torn end of the last is passed over; damage elsewhere raises Damaged.
+    """Load the Raft log from its segment files without writing to disk.
 
-    The last record may be in memory alone: the journal is complete when FOUND was written."""
+    A torn write at the end of the last segment is ignored. The last record may exist only in the page cache, so it is
+    durable only after `FOUND` has been written.
+
+    Raises:
+        Damaged: A segment is corrupt.
+    """
     names = _segment_names(disk)
     if not names:
-        raise FileNotFoundError("there is no journal in this directory")
+        raise FileNotFoundError("this directory contains no Raft log")
     segments = Segments(disk)
     journal: Journal | None = None
     for name in names:
@@ -126,17 +136,18 @@ def load(disk: Disk, limit: int = SEGMENT_LIMIT) -> tuple[Journal, Segments]:
 
 
 def _read(disk: Disk, name: str, *, torn_end_allowed: bool) -> tuple[list[Record], list[int], bytes]:
-    """The records of a segment, its beginning and where each of them ends, and its bytes."""
+    """Read a log segment and return its records, their boundary offsets (starting with 0) and the raw bytes."""
     data = read_needed(disk, name)
     ends, records = [0], []
     for offset, payload in payloads(data):
         ends.append(offset)
         records.append(_decode(name, payload))
-    # A record is written only when the one before it was synced: a whole one behind a broken one means damage.
+    # A record is written only after the previous one was synced, so a valid record after an invalid one means
+    # corruption.
     if ends[-1] < len(data) and (not torn_end_allowed or continues(data, ends[-1]) or not is_torn(data, ends[-1])):
         raise _damage(name, f"is damaged at byte {ends[-1]} of {len(data)}")
     if not records or records[0].head is None:
-        raise _damage(name, "has no head")
+        raise _damage(name, "has no segment header")
     return records, ends, data
 
 
@@ -149,13 +160,13 @@ def _decode(name: str, payload: bytes) -> Record:
         ) from error
     if record.head is not None and record.head.format > FORMAT:
         raise NewerFormat(
-            f"{name} is of format {record.head.format}, this version of lxd-node knows {FORMAT}", LEVEL + 1
+            f"{name} has format version {record.head.format}, but this version of lxd-node supports {FORMAT}", LEVEL + 1
         )
     return record
 
 
 def _damage(name: str, what: str) -> Damaged:
     return Damaged(
-        f"{name} {what}. Entries that this member acknowledged may be lost, so it does not start on them: remove it "
-        "from the cluster and join again; when no other member is left, restore a backup"
+        f"{name} {what}. This member cannot start, because entries that it acknowledged may be lost: remove "
+        "it from the cluster and join again; if no other member is left, restore a backup"
     )

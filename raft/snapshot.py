@@ -1,6 +1,7 @@
-"""The state on the disk: written in slices from a reference taken in a step, read and verified as a whole.
+"""File format of Raft snapshots, which are written incrementally and verified as a whole when read.
 
-Owns the file's format, which data directories keep for ever, and when one is due; refuses to cut the journal."""
+The format must stay readable by all future versions.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -18,16 +19,16 @@ from lxdnode.raft.state import Document, Group, State
 from lxdnode.raft.transaction import LEVEL, Members
 from lxdnode.raft.worker import Worker
 
-SLICE = 500  # documents or answers
+SLICE = 500  # Records or transaction results per frame.
 UNFINISHED = "snapshot.new"
 RECEIVED = "snapshot.part"
 _PREFIX = "snapshot-"
 
 
 class SnapshotHead(msgspec.Struct, frozen=True):
-    """What the file is: the state after the entry `index` of `term`, with the configuration in force there."""
+    """Header of a snapshot file: the index and term of the last entry included, and the membership at that point."""
 
-    identity: Identity  # of the member that wrote it
+    identity: Identity  # The member that wrote the snapshot.
     index: int
     term: int
     members: Members
@@ -35,11 +36,14 @@ class SnapshotHead(msgspec.Struct, frozen=True):
     format: int = FORMAT
 
 
-GroupRow = tuple[str, str, int, list[tuple[str, bytes, int]]]  # table, group, revision, documents
+GroupRow = tuple[str, str, int, list[tuple[str, bytes, int]]]  # (table, group, revision, records)
 
 
 class Slice(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One frame of the file. A large group comes in several rows; `slices` stands in the last frame: how many came."""
+    """One frame of a snapshot file.
+
+    A large group is split over several rows. The last frame sets `slices` to the number of data frames.
+    """
 
     head: SnapshotHead | None = None
     groups: list[GroupRow] = []
@@ -64,18 +68,25 @@ def newest(disk: Disk) -> str | None:
 
 
 def load(disk: Disk, journal: Journal) -> tuple[str, SnapshotHead, State] | None:
-    """The newest one and its name; None for a journal that needs none. Damaged when it is missing or foreign."""
+    """Load the newest snapshot as (file name, header, state), or return None if the Raft log needs none.
+
+    Raises:
+        Damaged: The snapshot is missing, corrupt, or from another cluster or epoch.
+    """
     name = newest(disk)
     if name is None:
         if journal.base != FIRST_INDEX:
             raise Damaged(
-                f"the journal begins behind index {journal.base} and there is no snapshot: remove this member "
-                "from the cluster and join again; when no other member is left, restore a backup"
+                f"the Raft log starts after index {journal.base}, but there is no snapshot: remove this "
+                "member from the cluster and join again; if no other member is left, restore a backup"
             )
         return None
     head, state = decode(read_needed(disk, name), name)
     if (head.identity.cluster, head.identity.epoch) != (journal.identity.cluster, journal.identity.epoch):
-        raise Damaged(f"{name} is of cluster {head.identity.cluster}, epoch {head.identity.epoch}; the journal is not")
+        raise Damaged(
+            f"{name} belongs to cluster {head.identity.cluster}, epoch {head.identity.epoch}, which does not "
+            "match the Raft log"
+        )
     return name, head, state
 
 
@@ -86,7 +97,7 @@ def remove_others(disk: Disk, kept: str) -> None:
 
 
 def encode(head: SnapshotHead, state: State) -> Iterator[bytes]:
-    """The file, a frame at a time, or nothing of it: each is a millisecond's work."""
+    """Encode a snapshot, yielding a frame or empty bytes after about each millisecond of work."""
     count = 0
     yield frame(_encoder.encode(Slice(head=head)))
     for part in _slices(state):
@@ -137,20 +148,26 @@ def _answer_slices(state: State) -> Iterator[Slice | None]:
 
 
 def decode(data: bytes, name: str) -> tuple[SnapshotHead, State]:
-    """The whole file, verified; raises Damaged."""
+    """Decode and verify a complete snapshot file.
+
+    Raises:
+        Damaged: The file is corrupt, incomplete or from a newer version.
+    """
     end, parts = 0, []
     for offset, payload in payloads(data):
         end = offset
         parts.append(_decoder.decode(payload))
     if end != len(data) or len(parts) < 2 or parts[0].head is None or parts[-1].slices != len(parts) - 2:
         raise Damaged(
-            f"{name} is damaged at byte {end} of {len(data)}: this member cannot start on it. Remove it from the "
-            "cluster and join again; when no other member is left, restore a backup"
+            f"{name} is damaged at byte {end} of {len(data)}: this member cannot start. Remove it from the "
+            "cluster and join again; if no other member is left, restore a backup"
         )
     head = parts[0].head
     if head.level > LEVEL or head.format > FORMAT:
         raise NewerFormat(
-            f"{name} needs level {head.level}, this version of lxd-node knows {LEVEL}: install a newer one", head.level
+            f"{name} requires schema version {head.level}, but this version of lxd-node supports {LEVEL}: "
+            "install a newer one",
+            head.level,
         )
     return head, _assemble(head, parts[1:-1])
 
@@ -175,9 +192,10 @@ class _Running:
 
 
 class Writer:
-    """Writes one snapshot at a time: a slice is encoded in the loop; the worker appends, syncs and renames.
+    """Writes one snapshot at a time, encoding slices in the event loop and doing the I/O in a worker thread.
 
-    What fails (a full disk) is dropped and tried again when the next one is due: the journal holds everything still.
+    A failed snapshot (e.g. on a full disk) is discarded, and the next one is written when due. The Raft log still has
+    all the data.
     """
 
     def __init__(self, disk: Disk, worker: Worker, done: Callable[[SnapshotHead], None]) -> None:
@@ -196,7 +214,7 @@ class Writer:
         self._submit(running, lambda: self._disk.remove(UNFINISHED), self._proceed)
 
     def abandon(self) -> None:
-        """A newer state was installed: what is being written is not wanted any more."""
+        """Abort the snapshot being written, because a newer one was installed."""
         self._running = None
 
     def _submit(self, running: _Running, job: Callable[[], None], then: Callable[[_Running], None]) -> None:
@@ -205,7 +223,8 @@ class Writer:
                 return
             if isinstance(failure, OSError):
                 self._running, self.failure = None, failure
-                self._worker.submit(lambda: self._disk.remove(UNFINISHED), _ignore)  # it may have filled the disk
+                # The partial file may have filled the disk.
+                self._worker.submit(lambda: self._disk.remove(UNFINISHED), _ignore)
             elif failure is not None:
                 raise failure
             else:
@@ -227,4 +246,4 @@ class Writer:
 
 
 def _ignore(failure: BaseException | None) -> None:
-    """What cannot be removed now is removed before the next one is begun."""
+    """Ignore a failure to delete the temporary snapshot file. The next snapshot deletes it before starting."""

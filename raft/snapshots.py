@@ -1,6 +1,4 @@
-"""When this member writes its state down, and how much of the log stays behind that for those who lag.
-
-Owns the snapshots on the disk and their ways to others; what a file holds is the work of `snapshot.py`."""
+"""Schedule Raft snapshots and compact the log, retaining recent entries for lagging followers."""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -19,11 +17,12 @@ from lxdnode.raft.worker import Worker
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """When a snapshot is written, how much log is kept behind it for followers (`awaited_bytes` at most while one of
-    them is sent a snapshot), and how large a segment grows.
+    """Thresholds for Raft snapshots, log retention and segment sizes.
 
-    A snapshot is due after so many entries, or as many bytes of them as the last snapshot has, at least
-    `snapshot_bytes`: its work stays in proportion to that of the log, and a start replays no more than that.
+    A snapshot is due after `snapshot_entries` entries, or when the applied bytes reach both `snapshot_bytes` and the
+    size of the last snapshot. This keeps snapshot work proportional to log traffic and bounds replay at startup. The
+    `trail_*` limits set how much log is kept before a snapshot; up to `awaited_bytes` are kept while a follower is
+    receiving a snapshot.
     """
 
     snapshot_entries: int = 50_000
@@ -37,7 +36,7 @@ class Limits:
 
 
 class Snapshots:
-    """`index` is that of the newest one on the disk, 0 when there is none."""
+    """Writes, sends and deletes Raft snapshots. `index` is that of the newest one on disk, or 0 if there is none."""
 
     def __init__(
         self,
@@ -53,7 +52,12 @@ class Snapshots:
         index: int,
         off: Collection[str] = (),
     ) -> None:
-        """`workers`: that of the journal, and that of snapshots. `state` gives the newest one that was applied."""
+        """Set up snapshot management.
+
+        Args:
+            workers: The write-ahead log worker and the snapshot worker.
+            state: Returns the most recently applied database state.
+        """
         self._disk, self._segments = disk, segments
         self._journal_worker, self._worker = workers
         self._core, self._journal, self._archive = core, journal, archive
@@ -67,26 +71,26 @@ class Snapshots:
         self._writer = Writer(disk, self._worker, self._written)
 
     def step(self, now: float, connected: set[int]) -> None:
-        """Sends who lags a part of the newest one, and begins another one when that is due."""
+        """Continue sending the newest snapshot to lagging members, and start writing a new one if it is due."""
         self.sender.step(now, self.index, connected)
         if self._is_due() and not self._writer.busy:
             self._write()
 
     def count(self, size: int) -> None:
-        """An entry of so many bytes was applied."""
+        """Count an applied log entry of `size` bytes toward the next snapshot."""
         self._applied += size
 
     def install(self, head: SnapshotHead) -> None:
-        """One that a leader has sent is on this disk, and in force."""
+        """Record that a snapshot received from the leader has been stored and installed."""
         self._take(head)
         self._attempted, self._applied = head.index, 0
 
     def abandon(self) -> None:
-        """What is being written is not wanted any more."""
+        """Abort the snapshot that is being written."""
         self._writer.abandon()
 
     def on_damaged(self, member: int, index: int) -> None:
-        """The file rots on this disk, as it or the member found: the state in memory makes a new one."""
+        """Replace a snapshot file that turned out to be corrupt by writing a new one from the state in memory."""
         self.sender.on_damaged(member)
         if index == self.index and not self._writer.busy:
             self._write()
@@ -103,11 +107,11 @@ class Snapshots:
         assert term is not None
         members = self._journal.members_at(index)
         head = SnapshotHead(self._journal.identity, index, term, members, state.level)
-        # The history comes first: a start behind the snapshot does not replay what led there.
+        # Sync the history first: entries before the snapshot are not replayed after a restart.
         self._archive.write(sync=True, then=lambda: self._begin(head, state))
 
     def _begin(self, head: SnapshotHead, state: State) -> None:
-        if head.index >= self.index:  # else a newer one was installed in the meantime
+        if head.index >= self.index:  # Otherwise a newer snapshot was installed in the meantime.
             self._writer.start(head, state)
 
     def _written(self, head: SnapshotHead) -> None:
@@ -120,8 +124,11 @@ class Snapshots:
         self.index, self._size = head.index, self._disk.size(name_of(head.index))
 
     def _trail(self, index: int) -> int:
-        """How far the log may be forgotten, so that followers a little behind need no snapshot, and who is being sent
-        an older one needs no other after it."""
+        """Return the index up to which the log can be compacted after a snapshot at `index`.
+
+        Enough entries are kept that slightly lagging followers need no snapshot, and that a follower receiving an older
+        snapshot does not need a second one.
+        """
         awaited = index if "the_log_waits" in self._off else min(self.sender.in_use, default=index)
         kept = size = 0
         for command, at, _ in reversed(self._journal.entries(self._journal.base + 1, index)):
@@ -132,12 +139,15 @@ class Snapshots:
         return self._journal.base
 
     def forget_log(self, index: int) -> None:
-        """Drops the log up to an index, which a snapshot has."""
+        """Delete the log entries up to `index`, which a snapshot covers, from memory and disk."""
         self._journal.forget(index)
         self._journal_worker.submit(lambda: self._segments.drop(index), _raise)
 
     def remove_old(self) -> None:
-        """Only those below the newest that is known now: one that was received may be on the disk and not yet here."""
+        """Delete the snapshot files older than the current one, except those being sent.
+
+        Newer files are kept, because a received snapshot may be on disk but not yet installed.
+        """
         newest, kept = name_of(self.index), {name_of(index) for index in self.sender.in_use}
 
         def remove() -> None:

@@ -1,7 +1,8 @@
-"""The state machine: the documents at one log index, and what the transactions of the next entry make of them.
+"""Raft state machine: the database at one log index, and the function that applies the next entry.
 
-They are persistent maps: whoever holds a State has a snapshot that nobody changes. `apply` is pure and total: the same
-log gives the same state on every member, and nothing that was decoded makes it raise."""
+A `State` is an immutable snapshot built from persistent maps. `apply` is deterministic and does not raise for any
+decoded entry, so the same log yields the same state on every member.
+"""
 
 import hashlib
 from collections.abc import Iterable, Sequence
@@ -29,20 +30,20 @@ from lxdnode.raft.transaction import (
 Key = tuple[str, str, str]
 Replaced = tuple[int, tuple[bytes | None, ...]]
 
-# Answers of transactions are kept for so many log indexes: who repeats one later gets Expired (raft/DESIGN.md,
+# Number of log indexes for which transaction results are kept. A later retry gets Expired (raft/DESIGN.md,
 # "Transactions").
 ANSWERS_KEPT = 65_536
 
 
 class Document(msgspec.Struct, frozen=True):
-    """A replicated value and the log index that wrote it."""
+    """An encoded database record and the log index at which it was written."""
 
     value: bytes
     revision: int
 
 
 class Group(msgspec.Struct, frozen=True):
-    """The documents of a group, and the log index of the last put or delete among them."""
+    """The records in one group of a table, and the log index of the group's last put or delete."""
 
     documents: Map[str, Document]
     revision: int
@@ -52,9 +53,10 @@ _NOTHING: Map[str, Document] = Map()
 
 
 class State(msgspec.Struct, frozen=True):
-    """All documents at `index`, and `level`, the highest that a committed transaction needed.
+    """Immutable snapshot of the database at log index `index`.
 
-    `answers` are the outcomes of the transactions of the last ANSWERS_KEPT indexes.
+    `level` is the highest schema version required by any committed transaction. `answers` holds the transaction results
+    of the last `ANSWERS_KEPT` indexes.
     """
 
     index: int = 0
@@ -66,16 +68,16 @@ class State(msgspec.Struct, frozen=True):
         return self.group(table, group).get(name)
 
     def group(self, table: str, group: str) -> Map[str, Document]:
-        """All documents of a group by name; empty for one that does not exist."""
+        """Return all records in a group by name, or an empty map if the group does not exist."""
         found = self._group(table, group)
         return found.documents if found else _NOTHING
 
     def groups(self, table: str) -> Iterable[str]:
-        """The groups of a table that hold documents, in no order."""
+        """Return the names of a table's non-empty groups, in arbitrary order."""
         return [name for name, group in self.tables.get(table, Map()).items() if group.documents]
 
     def group_revision(self, table: str, group: str) -> int:
-        """The index of the last put or delete in the group; 0 = never touched."""
+        """Return the log index of the last put or delete in a group, or 0 if there was none."""
         found = self._group(table, group)
         return found.revision if found else 0
 
@@ -97,16 +99,19 @@ class State(msgspec.Struct, frozen=True):
 
     @property
     def first_answered(self) -> int:
-        """The first index whose answers are known still."""
+        """Oldest log index whose transaction results are still retained."""
         return max(self.index - ANSWERS_KEPT + 1, 0)
 
     def answer(self, identity: str) -> Outcome | None:
-        """What the transaction of this id was answered; None for one that is not known, or no more."""
+        """Return the outcome of the transaction with the given ID, or None if it is unknown or no longer retained."""
         answer = self.answers.get(identity, self.first_answered)
         return None if answer is None else outcome_of(answer)
 
     def sweep(self, before: int) -> Self:
-        """Forget empty groups untouched since `before`: whoever could still expect their revision is Expired."""
+        """Drop empty groups that were last modified before log index `before`.
+
+        This is safe because any transaction that could still depend on their revision has expired.
+        """
         tables = {
             table: Map({name: group for name, group in groups.items() if group.documents or group.revision >= before})
             for table, groups in self.tables.items()
@@ -114,7 +119,7 @@ class State(msgspec.Struct, frozen=True):
         return replace(self, tables=Map({table: groups for table, groups in tables.items() if groups}))
 
     def digest(self) -> str:
-        """A sha256 over everything that a later transaction could depend on: equal on all members at one index."""
+        """Return a SHA-256 digest of the whole replicated state. It is equal on all members at the same log index."""
         rows = [row for row in self.answers.rows(self.first_answered, self.index) if row is not None]
         content = {
             "index": self.index,
@@ -133,16 +138,17 @@ class State(msgspec.Struct, frozen=True):
 
 
 def outcome_of(answer: Answer) -> Outcome:
-    """The recorded answer as the caller sees it."""
+    """Convert a stored transaction result to an `Outcome`."""
     return Committed(answer) if isinstance(answer, int) else answer
 
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """What an entry did: the state after it, an outcome for each transaction, the keys written, the events meant, and
-    of each transaction that was carried out its place in the entry and the values that its writes replaced.
+    """Result of applying one log entry: the new state, transaction outcomes, written keys and events.
 
-    `at` is the latest time that one of these gives, 0 when there is none."""
+    `replaced` holds each committed transaction's position in the entry and the values that its writes replaced. `at` is
+    the latest timestamp of those transactions, or 0 if there are none.
+    """
 
     state: State
     outcomes: tuple[Outcome, ...]
@@ -153,7 +159,7 @@ class Applied:
 
 
 def apply(state: State, index: int, transactions: Sequence[Transaction]) -> Applied:
-    """Apply the entry at `index`, which must be above `state.index`; an entry without transactions is a no-op."""
+    """Apply the transactions of the log entry at `index`, which must be greater than `state.index`."""
     state = _advance(state, index)
     answers, first = state.answers, state.first_answered
     outcomes: list[Outcome] = []

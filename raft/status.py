@@ -1,4 +1,4 @@
-"""How a member sees the log at a moment, as one value."""
+"""Point-in-time Raft status of a member."""
 
 from dataclasses import dataclass
 from typing import Self
@@ -9,10 +9,16 @@ from lxdnode.raft.transaction import Members
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """How this member sees the log. `missing` names the voters that a majority lacks; `needs_level` the level that
-    stopped it from applying; `removed`: the others said that it is no member any more; `superseded`: the cluster was
-    recovered without it. `held`, as leader: up to which index each member has the log on its disk.
-    `disk_full`: it has no room for the journal or a change, or had none for a snapshot that it still lacks."""
+    """This member's current view of the Raft cluster.
+
+    Attributes:
+        missing: The unreachable voters if quorum is lost, otherwise empty.
+        removed: Other members reported that this member was removed.
+        needs_level: Unsupported schema version that stopped this member from applying entries.
+        superseded: A cluster recovery excluded this member.
+        disk_full: There is no space for the log, for a write, or for a snapshot that is still needed.
+        held: On the leader, the highest log index on each member's disk.
+    """
 
     member: int
     term: int

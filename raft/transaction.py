@@ -1,6 +1,4 @@
-"""What the log is made of: transactions, each one change of the store, and the entries in which they stand there.
-
-Owns the encoding of both, which journals keep for ever; refuses to know what the documents mean."""
+"""Types and encoding of transactions and Raft log entries. The encoding must stay readable by future versions."""
 
 import hashlib
 import os
@@ -10,15 +8,17 @@ from typing import Any
 
 import msgspec
 
-# A larger one is refused before it is proposed; larger work is split into several (raft/DESIGN.md, "Transactions").
+# Larger transactions are rejected before they are proposed. Split larger work into several (raft/DESIGN.md,
+# "Transactions").
 TRANSACTION_LIMIT = 512 * 1024
 
-# Transactions, entries and snapshots carry the level of format and rules that they need (raft/DESIGN.md, "Versions").
+# Highest schema version that this daemon supports. Transactions, entries and snapshots record the version they require
+# (raft/DESIGN.md, "Versions").
 LEVEL = 1
 
 
 class Expect(msgspec.Struct, frozen=True, tag="document", tag_field="kind"):
-    """The document was last written at log index `revision`; 0: it does not exist."""
+    """Transaction precondition: a record was last written at log index `revision`, or is absent if that is 0."""
 
     table: str
     group: str
@@ -27,7 +27,7 @@ class Expect(msgspec.Struct, frozen=True, tag="document", tag_field="kind"):
 
 
 class ExpectGroup(msgspec.Struct, frozen=True, tag="group", tag_field="kind"):
-    """Nothing in the group was put or deleted since log index `revision`; 0: it was never touched."""
+    """Transaction precondition: a group was last modified at log index `revision`, or never if that is 0."""
 
     table: str
     group: str
@@ -48,7 +48,7 @@ class Delete(msgspec.Struct, frozen=True, tag="delete", tag_field="kind"):
 
 
 class Event(msgspec.Struct, frozen=True):
-    """A lifecycle event that the change means: every member emits it to its own listeners at apply."""
+    """A lifecycle event that each member emits to its own listeners when it applies the transaction."""
 
     action: str
     source: str
@@ -56,11 +56,14 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class Transaction(msgspec.Struct, frozen=True, kw_only=True):
-    """One change. All that is not a function of the state is fixed here, before the log.
+    """An atomic change to the database. All non-deterministic values are fixed before it enters the log.
 
-    `id` is a uuid as text (`new_id`): the same id is applied once, however often it is proposed. `born` is the index
-    that was applied when it was made, `level` what it needs of those who apply it (at most the cluster's; more raises
-    it). `author`, `at` (seconds since the epoch), `member` and `request` are informative: no rule reads them.
+    `author`, `at` (Unix time), `member` and `request` are informational and do not affect the outcome.
+
+    Attributes:
+        id: UUID from `new_id`. A transaction is applied at most once, however often its ID is proposed.
+        born: The applied log index when the transaction was created.
+        level: Schema version required to apply it. A value above the cluster's version raises that version.
     """
 
     id: str
@@ -76,20 +79,23 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Committed(msgspec.Struct, frozen=True, tag="committed", tag_field="kind"):
-    """It was applied at `index`, the revision of all that it wrote."""
+    """Transaction outcome: applied at log index `index`, which is the revision of everything it wrote."""
 
     index: int
 
 
 class Conflict(msgspec.Struct, frozen=True, tag="conflict", tag_field="kind"):
-    """At `index` the state was not as expected: `expect` is the first that failed. Nothing was written."""
+    """Transaction outcome: a precondition failed at log index `index`, and nothing was written.
+
+    `expect` is the first precondition that failed.
+    """
 
     index: int
     expect: Expect | ExpectGroup
 
 
 class Expired(msgspec.Struct, frozen=True, tag="expired", tag_field="kind"):
-    """At `index` its `born` was too old to know whether it had been applied before. Nothing was written now."""
+    """Transaction outcome: too old to check whether it was already applied. This attempt wrote nothing."""
 
     index: int
 
@@ -98,20 +104,25 @@ Outcome = Committed | Conflict | Expired
 
 
 def new_id(born: int, seed: str = "") -> str:
-    """An id for a transaction that is made when the index `born` is applied; with a `seed` the same one each time.
+    """Generate an ID for a transaction created at applied log index `born`. A `seed` makes it deterministic.
 
-    It is a uuid of version 8 that begins with `born`: whoever repeats the id repeats that as well, and the log can tell
-    when it is too old to know whether it was applied before."""
+    The ID is a version 8 UUID that starts with `born`. A retry therefore carries the original index, from which the
+    state machine can tell if it is too old to deduplicate.
+    """
     chance = int.from_bytes(hashlib.sha256(seed.encode()).digest()[:10] if seed else os.urandom(10))
     version_and_variant = 0xF << 76 | 0b11 << 62
     return str(uuid.UUID(int=born << 80 | chance & ~version_and_variant | 8 << 76 | 0b10 << 62))
 
 
 def born_of(id: str) -> int:
-    """What `new_id` was given; ValueError when the id is none of its."""
+    """Return the log index embedded in a transaction ID.
+
+    Raises:
+        ValueError: The ID was not generated by `new_id`.
+    """
     known = uuid.UUID(id)
     if known.version != 8:
-        raise ValueError(f"{id} does not say when it was born")
+        raise ValueError(f"transaction ID {id} is not a version 8 UUID and contains no log index")
     return known.int >> 80
 
 
@@ -124,22 +135,26 @@ def encode(transaction: Transaction) -> bytes:
 
 
 def decode(data: bytes) -> Transaction:
-    """Raises msgspec.DecodeError for what is no transaction; fields from the future are passed over."""
+    """Decode a transaction, ignoring fields added by newer versions.
+
+    Raises:
+        msgspec.DecodeError: The data is not a transaction.
+    """
     return _decoder.decode(data)
 
 
-# An entry has the transactions that were waiting, or a change of the cluster's members with the one that makes it. Its
+# A log entry holds either a batch of transactions, or one transaction and the membership change that it makes. Its
 # first byte is pysyncobj's command type.
 
 ENTRY_LIMIT = 1024 * 1024
 
 _REGULAR = b"\x00"
-NO_OP = b"\x01"  # pysyncobj appends it when a leader is elected
-_MEMBERS = b"\x04"  # ours: beyond the types that pysyncobj knows, so that members are found without decoding all
+NO_OP = b"\x01"  # Appended by pysyncobj when a leader is elected.
+_MEMBERS = b"\x04"  # Unused by pysyncobj. Lets membership entries be found without decoding every entry.
 
 
 class Members(msgspec.Struct, frozen=True):
-    """The Raft configuration: who votes, and who receives the log without a vote. Numbers of members, ascending."""
+    """Raft configuration: the member IDs of the voters and of the non-voting learners, in ascending order."""
 
     voters: tuple[int, ...] = ()
     learners: tuple[int, ...] = ()
@@ -183,21 +198,21 @@ _EMPTY = Entry(0, ())
 
 
 def pack(transactions: Sequence[bytes], level: int, members: Members | None = None) -> bytes:
-    """An entry of encoded transactions; `level` is the highest that one of them needs."""
+    """Build a log entry from encoded transactions. `level` is the highest schema version that they require."""
     packed = _Packed(level, [msgspec.Raw(data) for data in transactions], members)
     return (_REGULAR if members is None else _MEMBERS) + _encoder.encode(packed)
 
 
 def level_of(command: bytes) -> int:
-    """The level needed to apply the entry: readable at every level."""
+    """Return the schema version required to apply a log entry. Works for entries of any version."""
     return 0 if command[:1] == NO_OP else _level_decoder.decode(command[1:]).level
 
 
 def members_of(command: bytes) -> Members | None:
-    """The members from this entry on, when it changes them."""
+    """Return the new Raft configuration set by a log entry, or None if the entry does not change membership."""
     return _members_decoder.decode(command[1:]).members if command[:1] == _MEMBERS else None
 
 
 def unpack(command: bytes) -> Entry:
-    """The entry; call it for a level that this program knows. A no-op has no transactions."""
+    """Decode a log entry whose schema version is supported. A no-op entry has no transactions."""
     return _EMPTY if command[:1] == NO_OP else _entry_decoder.decode(command[1:])

@@ -1,7 +1,8 @@
-"""Snapshots on their way to a member that is too far behind for the log: one chunk at a time, each answered.
+"""Raft InstallSnapshot: send a snapshot in acknowledged chunks to a member that is too far behind the log.
 
-Owns sending and receiving; the received file is verified as a whole before the driver installs it. Whatever interrupts
-a transfer, it goes on where it was: who has a part of the same file already says so to its first chunk."""
+The receiver verifies the complete file before it is installed. Interrupted transfers resume: a receiver that already
+has part of the same file replies to the first chunk with its offset.
+"""
 
 import zlib
 from collections.abc import Callable, Collection
@@ -16,13 +17,16 @@ from lxdnode.raft.state import State
 from lxdnode.raft.worker import Worker
 
 CHUNK = 256 * 1024
-SILENCE = 3.0  # a receiver that answers nothing for so long is sent the first chunk; while it verifies it ignores it
-PATIENCE = 60.0  # a receiver that answers nothing for so long is sent the newest snapshot instead
+SILENCE = 3.0  # Seconds without a reply before the first chunk is resent. Ignored while verifying.
+PATIENCE = 60.0  # Seconds without a reply before the transfer restarts with the newest snapshot.
 
 
 @dataclass(slots=True, eq=False)
 class _Outgoing:
-    """`offset` is where the chunk begins that was sent last; `checksum`, of the whole file, tells it from others."""
+    """State of one outgoing snapshot transfer.
+
+    `offset` is the start of the last chunk sent. `checksum` covers the whole file and identifies it.
+    """
 
     index: int
     size: int
@@ -34,7 +38,7 @@ class _Outgoing:
 
 
 class Sender:
-    """At the leader. `step` starts what is due; `on_answer` sends the next chunk."""
+    """Leader side of snapshot transfers. `step` starts them, and `on_answer` sends each following chunk."""
 
     def __init__(
         self,
@@ -44,7 +48,7 @@ class Sender:
         send: Callable[[int, Message], None],
         unreadable: Callable[[int, int], None],
     ) -> None:
-        """`unreadable` gets a member and the index of the snapshot that the disk does not give for it."""
+        """Set up the sender. `unreadable` is called with the member and snapshot index if a file cannot be read."""
         self._unreadable = unreadable
         self._core = core
         self._disk = disk
@@ -54,11 +58,11 @@ class Sender:
 
     @property
     def in_use(self) -> set[int]:
-        """The indexes of the snapshots on their way: their files must stay, and the log behind them."""
+        """Indexes of the snapshots being sent. Their files and the log entries after them must be kept."""
         return {transfer.index for transfer in self._outgoing.values()}
 
     def step(self, now: float, index: int, connected: set[int]) -> None:
-        """Send the snapshot at `index` to everybody who needs one, unless an older one is on its way there."""
+        """Send the snapshot at `index` to each member that needs one and is not already receiving an older one."""
         if not self._core.is_leader:
             self._outgoing.clear()
             return
@@ -73,11 +77,14 @@ class Sender:
                 self._send_chunk(now, member, 0)
 
     def _lacks(self, member: int, index: int) -> bool:
-        """One that took its snapshot may still be behind: the log was cut at a newer one meanwhile."""
+        """Return whether a member needs the snapshot at `index`.
+
+        A member that has installed it may still need a newer one, if the log was compacted in the meantime.
+        """
         return member in self._core.behind and self._core.next_of(member) <= index
 
     def interrupt(self, member: int) -> None:
-        """Its link broke: what was on its way is lost."""
+        """Restart a member's snapshot transfer at the next step, because its connection was lost."""
         if member in self._outgoing:
             self._outgoing[member].sent_at = float("-inf")
 
@@ -90,7 +97,7 @@ class Sender:
             self._send_chunk(now, member, message["offset"])
 
     def on_damaged(self, member: int) -> None:
-        """What it was sent is no good snapshot: soon there will be another."""
+        """Mark the snapshot being sent to a member as corrupt, so that the transfer soon switches to a new one."""
         if member in self._outgoing:
             self._outgoing[member].damaged = True
 
@@ -127,7 +134,7 @@ class Sender:
 
 
 class Receiver:
-    """At the follower. A whole and good file is published under its name, then `install` gets its state."""
+    """Follower side of snapshot transfers. Verifies and stores the complete file, then calls `install`."""
 
     def __init__(
         self,
@@ -140,7 +147,12 @@ class Receiver:
         make_room: Callable[[], None],
         off: Collection[str] = (),
     ) -> None:
-        """`outdated` gets the level of a snapshot that this program is too old for; no other is taken after it."""
+        """Set up the receiver.
+
+        Args:
+            outdated: Called with the schema version of a snapshot that this daemon is too old to read. No further
+                snapshots are accepted.
+        """
         self._identity = identity
         self._disk = disk
         self._worker = worker
@@ -149,14 +161,14 @@ class Receiver:
         self._outdated = outdated
         self._make_room = make_room
         self._off = off
-        self._file: tuple[int, int, int | None] | None = None  # index, size and checksum
-        self._offset = 0  # how much of it is here
+        self._file: tuple[int, int, int | None] | None = None  # (index, size, checksum)
+        self._offset = 0  # Bytes received so far.
         self._verifying = False
         self.failure: BaseException | None = None
-        self.unfit = 0  # the index of the last one that the disk had no room for
+        self.unfit = 0  # Index of the last snapshot that did not fit on the disk.
 
     def on_chunk(self, member: int, message: Message) -> None:
-        """Older programs send no checksum: what they sent in part is begun again."""
+        """Store a received snapshot chunk. Older versions send no checksum, so their transfers cannot be resumed."""
         index, offset, data = message["index"], message["offset"], message["data"]
         file = index, message["size"], message.get("checksum")
         if self._verifying or isinstance(self.failure, NewerFormat):
@@ -193,7 +205,10 @@ class Receiver:
         def read() -> None:
             head, state = decode(self._disk.read(RECEIVED), RECEIVED)
             if (head.identity.cluster, head.identity.epoch) != (self._identity.cluster, self._identity.epoch):
-                raise Damaged(f"a snapshot of cluster {head.identity.cluster} came to {self._identity.cluster}")
+                raise Damaged(
+                    f"received a snapshot from cluster {head.identity.cluster}, which does not match the ID or "
+                    f"epoch of cluster {self._identity.cluster}"
+                )
             self._disk.publish(RECEIVED, name_of(head.index))
             found.append((head, state))
 
@@ -211,7 +226,10 @@ class Receiver:
         self._worker.submit(read, done)
 
     def _give_up(self, failure: BaseException | None, index: int) -> None:
-        """The leader begins again. The journal is not written meanwhile, and so does not find that the disk is full."""
+        """Abort a snapshot transfer after a failure; the leader will restart it.
+
+        A full disk is handled here, because the write-ahead log is idle during a transfer and would not detect it.
+        """
         self._file, self._verifying = None, False
         if is_full(failure):
             self.unfit = index

@@ -1,6 +1,7 @@
-"""One duplex stream to each other member, over streams that are given: framing, hello, dialling and silence.
+"""Raft peer connections: message framing, handshake, reconnection and keepalive.
 
-Owns which stream is the link to a member; refuses to know TLS, addresses or what the messages mean."""
+There is one duplex stream per member. The caller supplies the streams and handles TLS and addresses.
+"""
 
 import math
 import os
@@ -18,16 +19,17 @@ from lxdnode.raft.journal import Identity
 Dial = Callable[[int], Awaitable[trio.abc.Stream]]
 
 FRAME_LIMIT = 8 * 1024 * 1024
-HELLO_LIMIT = 4 * 1024  # a frame of who is no member any more: 8 MB of `[[], [] ...` hold the loop for seconds
+# Frame limit for removed members: decoding 8 MB of `[[], [] ...` blocks the event loop for seconds.
+HELLO_LIMIT = 4 * 1024
 BACKLOG_LIMIT = 32 * 1024 * 1024
-PING = 0.7  # a link that carries nothing else says so often that it lives
-SILENCE = 2.5  # a link that carried nothing for so long is dead
-CONNECT = 3.0  # for dialling and hello
-REDIAL = 0.1, 2.0  # first and longest pause
-PATIENCE = 1.5  # the lower number dials; the higher one only when nothing came for so long
-ARRIVAL = 0.2  # and when it has just started: the other's pause may have grown while it was away
+PING = 0.7  # Seconds between pings on an idle connection.
+SILENCE = 2.5  # Seconds without data after which a connection is considered dead.
+CONNECT = 3.0  # Timeout in seconds for connecting and for the handshake.
+REDIAL = 0.1, 2.0  # Initial and maximum reconnect delay in seconds.
+PATIENCE = 1.5  # The lower member ID dials first. The higher one waits this many seconds.
+ARRIVAL = 0.2  # Shorter wait after startup, when the peer's backoff may be long.
 
-FAREWELL = 1.0  # the link to one that is no member any more lasts so long: it may be told so
+FAREWELL = 1.0  # Seconds to keep a removed member's connection open so that it can be notified.
 
 _LENGTH = struct.Struct(">I")
 _encoder = msgspec.msgpack.Encoder()
@@ -39,7 +41,7 @@ BROKEN = (
     trio.TooSlowError,
     HelloRefused,
 )
-"""How a stream ends, and what a hello that fails raises."""
+"""Exceptions raised by a broken stream or a failed handshake."""
 
 
 def encode(message: Message) -> bytes:
@@ -50,24 +52,29 @@ def encode(message: Message) -> bytes:
 def _decode(body: bytearray) -> Message:
     try:
         return _decoder.decode(body)
-    except Exception as error:  # msgspec lets through what Python raises: for a text, a date, a depth
-        raise trio.BrokenResourceError(f"a frame that is no message: {error}") from error
+    except Exception as error:  # msgspec also raises built-in errors for bad text, dates or nesting depth.
+        raise trio.BrokenResourceError(f"cannot decode Raft message: {error}") from error
 
 
 class _Frames:
-    """Messages out of a stream of bytes."""
+    """Reader of length-prefixed Raft messages from a byte stream."""
 
     def __init__(self, stream: trio.abc.ReceiveStream, limit: int) -> None:
         self._stream = stream
         self._limit = limit
-        self._at_once = min(limit, 256 * 1024)  # all frames of one read are decoded in one step of the loop
+        self._at_once = min(limit, 256 * 1024)  # All frames from one read are decoded in one event loop step.
         self._data = bytearray()
 
     async def read(
         self, silence: trio.CancelScope | None = None, is_late: Callable[[], bool] = lambda: False
     ) -> list[Message]:
-        """All messages that one read completed; none at the end of the stream. `silence` ends when nothing came for
-        SILENCE seconds: a long message on a slow link is none. What comes when it `is_late` breaks the stream."""
+        """Read until at least one message is complete and return all complete ones, or an empty list at EOF.
+
+        Args:
+            silence: Cancel scope that expires after `SILENCE` seconds without any data. A long message on a slow
+                connection does not trigger it.
+            is_late: Checked after each read. If it returns True, the stream is treated as broken.
+        """
         while True:
             if silence is not None:
                 silence.deadline = trio.current_time() + SILENCE
@@ -75,7 +82,7 @@ class _Frames:
             if not received:
                 return []
             if is_late():
-                raise trio.BrokenResourceError("the other end was removed meanwhile")
+                raise trio.BrokenResourceError("the peer was removed from the cluster during the handshake")
             self._data += received
             if messages := self._cut():
                 return messages
@@ -85,7 +92,7 @@ class _Frames:
         while len(self._data) - offset >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(self._data, offset)
             if length > self._limit:
-                raise trio.BrokenResourceError(f"a frame of {length} bytes")
+                raise trio.BrokenResourceError(f"Raft frame of {length} bytes exceeds the size limit")
             end = offset + _LENGTH.size + length
             if end > len(self._data):
                 break
@@ -96,7 +103,7 @@ class _Frames:
 
 
 class _Link:
-    """A stream that said hello. What the stream does not take at once waits for the writer."""
+    """Peer connection that has completed the handshake. Data that cannot be sent at once is queued for a writer task."""
 
     def __init__(self, stream: trio.abc.Stream, frames: _Frames) -> None:
         self.stream = stream
@@ -118,12 +125,15 @@ class _Link:
             self.scope.cancel()
 
     def end_soon(self) -> None:
-        """The other end is no member any more: it hears what it was told, and is heard no more."""
+        """Stop reading from a removed member, and close its connection after time to deliver pending messages."""
         self.scope.deadline = min(self.scope.deadline, trio.current_time() + FAREWELL)
         self.hearing.cancel()
 
     def _send_now(self, data: bytes) -> bool:
-        """Without waiting; whether all went out. What did not is in the backlog, or kept by the stream itself."""
+        """Try to send data without blocking, and return whether all of it was sent.
+
+        The remainder is kept in the backlog or buffered by the stream.
+        """
         send_nowait = getattr(self.stream, "send_nowait", None)
         if send_nowait is not None:
             try:
@@ -132,7 +142,7 @@ class _Link:
                 self.scope.cancel()
                 return True
         if isinstance(self.stream, trio.SocketStream):
-            with suppress(OSError):  # full, or broken: then the writer meets the error
+            with suppress(OSError):  # Full or broken. The writer task handles both.
                 data = data[os.write(self.stream.socket.fileno(), data) :]
         self._backlog += data
         return not data
@@ -144,7 +154,7 @@ class _Link:
             while True:
                 data, self._backlog = bytes(self._backlog), bytearray()
                 self._writing = True
-                await self.stream.send_all(data)  # first what the stream kept, also when nothing else is left
+                await self.stream.send_all(data)  # Also flushes the stream's own buffer when data is empty.
                 self._writing = False
                 if not self._backlog:
                     break
@@ -157,7 +167,11 @@ class _Link:
 
 
 class Transport:
-    """`receive(member, messages)` and `link(member, up=...)` are called for what comes; `deliver` sends."""
+    """Maintains one Raft connection to each peer.
+
+    `deliver` sends messages. The `receive(member, messages)` and `link(member, up=...)` callbacks report incoming
+    messages and connection changes.
+    """
 
     def __init__(
         self,
@@ -168,7 +182,7 @@ class Transport:
         newer_epoch: Callable[[], None],
         is_removed: Callable[[int], bool],
     ) -> None:
-        """`newer_epoch` is called when another member says that the cluster has begun one."""
+        """Set up the transport. `newer_epoch` is called when a peer reports that the cluster is in a newer epoch."""
         self._identity = identity
         self._dial = dial
         self._receive = receive
@@ -188,7 +202,7 @@ class Transport:
                 link.end_soon()
 
     def dial_to(self, members: Iterable[int], nursery: trio.Nursery) -> None:
-        """Keep links to exactly these members, of which this may be one."""
+        """Keep dialling exactly the given members, ignoring this member's own ID."""
         wanted = {member for member in members if member != self._identity.member} if self._dial else set()
         for member in self._dialers.keys() - wanted:
             self._dialers.pop(member).deadline = trio.current_time() + FAREWELL
@@ -197,7 +211,7 @@ class Transport:
             nursery.start_soon(self._keep_dialling, member, scope)
 
     def close(self) -> None:
-        """Break all links, and take no more."""
+        """Close all peer connections and reject new ones."""
         self._closed = True
         for link in list(self._links.values()):
             link.scope.cancel()
@@ -223,44 +237,50 @@ class Transport:
                     pause = min(pause * 2, REDIAL[1])
 
     async def serve(self, stream: trio.abc.Stream, member: int) -> None:
-        """Use a stream, accepted or dialled, as the link to `member` until it breaks; it is closed then.
+        """Run an accepted or dialled stream as the Raft connection to `member` until it breaks, then close it.
 
-        Raises HelloRefused when the other end is not that member of this cluster and epoch, and what breaks the hello.
+        Stream errors during the handshake are propagated.
+
+        Raises:
+            HelloRefused: The peer is not the expected member of this cluster and epoch.
         """
         try:
-            if member == self._identity.member:  # no true stream would ever take its place, whatever key comes later
-                raise HelloRefused("the other end has the key of this member")
+            if member == self._identity.member:  # No genuine connection would ever replace it, even after a key change.
+                raise HelloRefused("the peer presented this member's own key")
             frames, first = await self._greet(stream, member, is_member=True)
             if self._closed:
-                raise trio.BrokenResourceError("the log is closed")
+                raise trio.BrokenResourceError("the Raft node has stopped")
             self._receive(member, first)
             await self._run(_Link(stream, frames), member)
         finally:
             await trio.aclose_forcefully(stream)
 
     async def dismiss(self, stream: trio.abc.Stream, member: int, message: Message) -> None:
-        """Say one thing to who is no member any more, and listen to nothing. Raises what `serve` does."""
+        """Send one message to a removed member and close the stream, ignoring its input. Raises like `serve`."""
         try:
             await self._greet(stream, member, is_member=False)
             with trio.move_on_after(FAREWELL):
                 await stream.send_all(encode(message))
-                while await stream.receive_some():  # closed with something unread, it would lose what was sent
+                while await stream.receive_some():  # Closing with unread data could discard what was sent.
                     pass
         finally:
             await trio.aclose_forcefully(stream)
 
     async def _greet(self, stream: trio.abc.Stream, member: int, *, is_member: bool) -> tuple[_Frames, list[Message]]:
-        """The hellos; gives what came right behind the other one. A newer epoch ends this one, so that only a member
-        is believed to have one."""
+        """Perform the Raft handshake, and return the frame reader and any messages that followed the peer's hello.
+
+        A newer epoch halts this member, so such a claim is accepted only from a current member.
+        """
         own = self._identity
         hello = {"type": "hello", "cluster": own.cluster, "epoch": own.epoch, "member": own.member, "to": member}
         frames = _Frames(stream, FRAME_LIMIT if is_member else HELLO_LIMIT)
         with trio.fail_after(CONNECT):
             await stream.send_all(encode(hello))
-            # It can hold back its hello until it is removed. An honest one dials again, and is dismissed.
+            # A peer could delay its hello until after its removal. An honest one reconnects and is told that it was
+            # removed.
             messages = await frames.read(is_late=lambda: is_member and self._is_removed(member))
         if not messages:
-            raise trio.BrokenResourceError("the other end closed the stream")
+            raise trio.BrokenResourceError("the peer closed the connection during the handshake")
         theirs = messages[0]
         if is_member and theirs.get("cluster") == own.cluster and theirs.get("epoch", 0) > own.epoch:
             self._newer_epoch()
@@ -268,13 +288,14 @@ class Transport:
         for key, value in wanted.items():
             if theirs.get(key) != value:
                 said = str(theirs.get(key))[:100]
-                raise HelloRefused(f"the other end says {key} {said}, member {member} here has {value}")
-        if theirs.get("to", own.member) != own.member:  # it will hang up, and must not take the place of the link
-            raise HelloRefused(f"the other end takes this one for member {theirs['to']!s:.100}")
+                raise HelloRefused(f"the peer sent {key} {said}, but {value} was expected from member {member}")
+        # The peer will disconnect, so do not let it replace the current connection.
+        if theirs.get("to", own.member) != own.member:
+            raise HelloRefused(f"the peer expected this server to be member {theirs['to']!s:.100}")
         return frames, messages[1:]
 
     async def _run(self, link: _Link, member: int) -> None:
-        """The newest stream is the link: an older one may be dead without knowing it."""
+        """Run a connection until it breaks, replacing any older one to the same member, which may be dead."""
         previous = self._links.get(member)
         if previous is not None:
             previous.scope.cancel()
@@ -289,7 +310,7 @@ class Transport:
                     nursery.start_soon(link.write)
                     nursery.start_soon(link.ping)
         except* BROKEN:
-            pass  # the link is gone, and dialled again
+            pass  # The connection is lost and will be redialled.
         finally:
             if self._links.get(member) is link:
                 del self._links[member]
@@ -302,5 +323,5 @@ class Transport:
                 silence.deadline = math.inf
                 self._receive(member, messages)
         while link.scope.deadline < math.inf and await link.stream.receive_some():
-            pass  # closed with something unread, it would lose what was sent
+            pass  # Closing with unread data could discard what was sent.
         scope.cancel()

@@ -1,6 +1,7 @@
-"""A thread that does the blocking work of a disk, woken by a queue and answering by an eventfd.
+"""Worker thread for blocking disk I/O, fed by a queue and signalling completion through an eventfd.
 
-trio's own thread pool costs as much as the sync itself (0.25 ms against 0.01 to 0.09)."""
+trio's thread pool would cost as much as the sync itself (0.25 ms, against 0.01 to 0.09 ms).
+"""
 
 import errno
 import os
@@ -16,14 +17,14 @@ Done = Callable[[BaseException | None], None]
 
 
 class Worker(Protocol):
-    """Jobs are done in order; `collect` calls what waits for the finished ones, in the caller's thread."""
+    """Runs disk jobs in order. `collect` runs the callbacks of finished jobs in the caller's thread."""
 
     def submit(self, job: Job, done: Done) -> None: ...
     def collect(self) -> None: ...
 
 
 class ThreadWorker:
-    """`descriptor` becomes readable when there is something to collect."""
+    """`Worker` backed by a thread. `descriptor` becomes readable when finished jobs can be collected."""
 
     def __init__(self, name: str) -> None:
         self.descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -34,7 +35,7 @@ class ThreadWorker:
 
     def submit(self, job: Job, done: Done) -> None:
         if not self._thread.is_alive():
-            raise OSError(errno.ESHUTDOWN, "the log is closed")
+            raise OSError(errno.ESHUTDOWN, "the Raft node has stopped")
         self._jobs.put((job, done))
 
     def collect(self) -> None:
@@ -43,19 +44,19 @@ class ThreadWorker:
             done(failure)
 
     def heard(self) -> None:
-        """Makes `descriptor` unreadable again. The kernel may have woken who waits for it for nothing."""
+        """Reset the eventfd that signals finished jobs. Tolerates spurious wakeups."""
         with suppress(BlockingIOError):
             os.eventfd_read(self.descriptor)
 
     def collect_all(self) -> None:
-        """Blocks until what was submitted is done, and collects it."""
+        """Block until all submitted jobs have finished, then run their callbacks."""
         reached = threading.Event()
         self.submit(reached.set, lambda _failure: None)
         reached.wait()
         self.collect()
 
     def close(self) -> None:
-        """Finish what was submitted and end the thread."""
+        """Finish the submitted jobs and stop the thread."""
         if self._thread.is_alive():
             self._jobs.put(None)
             self._thread.join()
@@ -67,7 +68,7 @@ class ThreadWorker:
             failure: BaseException | None = None
             try:
                 job()
-            except Exception as error:  # handed to the loop, which stops the daemon on it
+            except Exception as error:  # Passed to the event loop, where it can stop the daemon.
                 failure = error
             self._finished.append((done, failure))
             os.eventfd_write(self.descriptor, 1)

@@ -1,4 +1,4 @@
-"""What every test finds on this host, whatever its administrator has set up."""
+"""Give every test the same environment, however the host is configured."""
 
 import ctypes
 import os
@@ -14,21 +14,25 @@ from lxdnode.drivers.host import cgroup
 from tests.harness.namespaces import run
 
 IDS = "root:100000:1000000000\n"
-"""What /etc/subuid and /etc/subgid grant to root. Tests name ids of this range; which one a fresh machine has depends
-on the order in which packages were installed."""
+"""The ID range that /etc/subuid and /etc/subgid grant to root during the tests.
+
+Tests use IDs from this range. On a new machine, the real range depends on the order in which packages were installed.
+"""
 _CLONE_NEWNS = 0x20000
 
-# The CRIU of the tests lies beside Python (scripts/environment), also for who calls pytest by its path.
+# scripts/environment installs CRIU next to Python. Find it even if pytest is run by its full path.
 os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """Gives this process, and so all daemons and containers of the tests, a mount namespace in which these files say
-    `IDS`. The host's own stay as they are."""
+    """Enter a mount namespace in which /etc/subuid and /etc/subgid contain `IDS`.
+
+    All daemons and containers of the tests inherit the namespace. The host's files are not changed.
+    """
     if session.config.pluginmanager.has_plugin("dsession"):
-        return  # This process only hands tests to others, each of which gets a namespace.
+        return  # The xdist controller runs no tests; each worker gets its own namespace.
     if os.geteuid() != 0 or Path("/etc/subuid").read_text() == IDS:
-        return  # No test with a container runs, or one of the tests has started us.
+        return  # Either no container test can run, or a test started this session.
     if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNS):
         raise OSError(ctypes.get_errno(), "no mount namespace for the tests")
     run("mount", "--make-rslave", "/")
@@ -52,8 +56,10 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.fixture(scope="module")
 def directory() -> Iterator[Path]:
-    """A state directory with a short path (sockets allow 108 bytes) that the root users of containers may enter.
-    They may not enter `tmp_path`: each pytest that starts on this machine closes what lies above it again."""
+    """A state directory that container root can enter, with a path short enough for sockets (108 bytes).
+
+    Container root cannot enter `tmp_path`: every pytest run on this machine resets the mode of its parent directories.
+    """
     path = Path(tempfile.mkdtemp(prefix="lxdn-", dir="/tmp"))
     path.chmod(0o711)
     yield path

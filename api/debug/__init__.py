@@ -1,1 +1,1 @@
-"""The debug server: what this daemon spends its time and memory on, for whoever may open `core.debug_address`."""
+"""Unauthenticated debug server on `core.debug_address`, which serves CPU and memory profiles of the daemon."""

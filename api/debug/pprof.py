@@ -1,19 +1,19 @@
-"""Profiles in the format of pprof, which `go tool pprof` and speedscope open: a gzipped message of protocol buffers.
+"""Encode profiles in pprof format (gzipped protocol buffers), for `go tool pprof` and speedscope.
 
-Owns the few fields that are needed. Rejected: the package protobuf, which wants code that a compiler makes of the
-format's definition."""
+The few fields needed are encoded by hand, because the protobuf package would require generated code.
+"""
 
 import gzip
 from collections.abc import Iterable, Mapping
 
 Frame = tuple[str, str, int]
-"""Function, file and line."""
+"""A stack frame as (function, file, line)."""
 Stack = tuple[Frame, ...]
-"""The innermost frame first."""
+"""A call stack, innermost frame first."""
 
 
 def encode(samples: Mapping[Stack, Iterable[int]], types: Iterable[tuple[str, str]], seconds: float = 0.0) -> bytes:
-    """A profile. Each sample has a value for each of `types`, which are (what, unit)."""
+    """Encode samples as a pprof profile. Each sample has one value per (name, unit) pair in `types`."""
     strings: dict[str, int] = {"": 0}
     functions: dict[tuple[str, str], int] = {}
     locations: dict[Frame, int] = {}

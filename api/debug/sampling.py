@@ -1,4 +1,4 @@
-"""What this process does: where its processor time and its memory go, and where its tasks wait."""
+"""Collect CPU profiles, memory profiles and task stacks of the running daemon."""
 
 import ctypes
 import signal
@@ -15,17 +15,18 @@ from lxdnode.api.debug.pprof import Stack
 Profile = dict[Stack, tuple[int, int]]
 
 INTERVAL = 0.01
-"""Seconds of processor time between two looks."""
+"""Seconds of CPU time between samples."""
 _DEPTH = 25
-"""Frames that are kept of each allocation."""
+"""Number of stack frames recorded per allocation."""
 _RAW = 0
-"""PYMEM_DOMAIN_RAW: the allocator that threads call without the interpreter's lock."""
+"""PYMEM_DOMAIN_RAW, the allocator that threads may call without holding the GIL."""
 
 
 async def processor(seconds: float) -> Profile:
-    """Looks for so long; gives (samples, nanoseconds of processor time) of each stack of the event loop's thread.
+    """Profile the event loop thread for `seconds`, and return (samples, CPU nanoseconds) per stack.
 
-    A signal interrupts it. Rejected: another thread that looks, since it gets its turn only where this one waits."""
+    Sampling uses SIGPROF. A sampling thread would be biased, because it would run only when the event loop waits.
+    """
     found: defaultdict[Stack, list[int]] = defaultdict(lambda: [0, 0])
     before = time.thread_time_ns()
 
@@ -48,7 +49,7 @@ async def processor(seconds: float) -> Profile:
 
 
 def _ignore(_signal: int, _frame: FrameType | None) -> None:
-    """One that is still on its way would end the process by default."""
+    """Ignore a late SIGPROF, whose default action would kill the process."""
 
 
 def _counted(found: Mapping[Stack, list[int]]) -> Profile:
@@ -64,9 +65,10 @@ def _stack(frame: FrameType | None) -> Stack:
 
 
 async def memory(seconds: float) -> Profile:
-    """(objects, bytes) that were allocated within so many seconds from now on and are still held, by stack.
+    """Trace allocations for `seconds`, and return the (objects, bytes) that are still allocated, per stack.
 
-    What is older is not told: to note it, all of the daemon's life would be slower."""
+    Older allocations are not reported, because tracing permanently would slow down the daemon.
+    """
     _start_tracing()
     try:
         await trio.sleep(seconds)
@@ -76,8 +78,11 @@ async def memory(seconds: float) -> Profile:
 
 
 def _start_tracing() -> None:
-    """Of all but the raw allocator. A thread that waits in its hook for the interpreter's lock, as one of zlib does,
-    ends the process by SIGSEGV when tracing stops meanwhile."""
+    """Start tracemalloc without hooking the raw allocator.
+
+    If tracing stops while a thread (e.g. in zlib) is waiting for the GIL in that hook, the process crashes with
+    SIGSEGV.
+    """
     raw = (ctypes.c_void_p * 5)()  # PyMemAllocatorEx
     ctypes.pythonapi.PyMem_GetAllocator(_RAW, raw)
     tracemalloc.start(_DEPTH)
@@ -95,7 +100,7 @@ def _held() -> Profile:
 
 
 def tasks() -> Counter[tuple[str, Stack]]:
-    """How many tasks there are of each name and stack."""
+    """Count all trio tasks by name and current await stack."""
     return Counter((task.name, _waits(task)) for task in _descendants(trio.lowlevel.current_root_task()))
 
 

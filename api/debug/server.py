@@ -1,7 +1,4 @@
-"""The debug server: pages about this process over plain HTTP, below /debug/pprof/ as Go's programs have them.
-
-Owns its listener, which follows `core.debug_address`, and the pages; refuses to look into the process
-(`sampling.py`)."""
+"""Plain HTTP debug server on `core.debug_address`, with Go-style pages under /debug/pprof/."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -26,20 +23,20 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 
 _AGAIN = 60.0
-"""Seconds until a server that has ended is started again."""
+"""Seconds before a failed debug server is restarted."""
 LONGEST = 300.0
-"""Seconds that one profile may take."""
+"""Maximum duration of a profile in seconds."""
 _MOST_CONNECTIONS = 32
-"""At a time; further ones wait."""
+"""Maximum concurrent connections. Further ones wait."""
 _PATIENCE = 30.0
-"""Seconds that a client has to ask, and as many to take the answer."""
+"""Timeout in seconds for receiving a request, and again for sending the response."""
 _BINARY = "application/octet-stream"
 _PAGES = {
-    "profile?seconds=30": "processor time, for `go tool pprof` and speedscope",
-    "heap?seconds=30": "memory that is taken within that time and kept, for the same",
-    "goroutine": "tasks and where they wait",
-    "mutex": "objects that are worked on, and by what",
-    "lateness": "how late the steps of Raft began, since the start",
+    "profile?seconds=30": "CPU profile, for `go tool pprof` and speedscope",
+    "heap?seconds=30": "memory allocated during that time and still in use, in the same format",
+    "goroutine": "tasks and their current stacks",
+    "mutex": "locked objects and the actions that hold them",
+    "lateness": "histogram of Raft step delays since the daemon started",
 }
 
 
@@ -51,7 +48,7 @@ class _Page:
 
 
 async def follow(node: Node, own: Log) -> None:
-    """Listens where the settings say, and anew when that changes, until cancelled."""
+    """Run the debug server on the configured address, restarting it when that changes, until cancelled."""
     async with own.watch(SETTINGS.name) as changes:
         while True:
             address = node.settings.get(DEBUG_ADDRESS)
@@ -64,7 +61,7 @@ async def follow(node: Node, own: Log) -> None:
 
 
 async def _listen(node: Node, address: str) -> None:
-    """Serves the pages at an address, which may come about later: that of an interface that is not up yet."""
+    """Serve the debug pages on an address, retrying on failure because its interface may not be up yet."""
     host, _colon, port = on_loopback(address).rpartition(":")
     server = _Server(node)
     while True:
@@ -73,14 +70,17 @@ async def _listen(node: Node, address: str) -> None:
             async with trio.open_nursery() as nursery:
                 for listener in listeners:
                     nursery.start_soon(server.accept, listener.socket, nursery)
-        except* Exception as errors:  # Nothing here may end the daemon.
-            logger.error("the debug server has ended", address=address, exc_info=errors)
+        except* Exception as errors:  # A debug server failure must not crash the daemon.
+            logger.error("debug server failed", address=address, exc_info=errors)
         await trio.sleep(_AGAIN)
 
 
 class _Server:
-    """One request for each connection, of which the head alone is read. Rejected: hypercorn and Quart, which take any
-    number of connections, speak HTTP/2, and keep 16 MB for each request."""
+    """Minimal HTTP server that handles one request per connection and ignores request bodies.
+
+    hypercorn and Quart are avoided because they accept unlimited connections, speak HTTP/2 and buffer 16 MB per
+    request.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -88,7 +88,7 @@ class _Server:
         self._sampling = trio.Lock()
 
     async def accept(self, listening: trio.socket.SocketType, nursery: trio.Nursery) -> None:
-        """Until cancelled."""
+        """Accept debug connections on a listening socket until cancelled."""
         with listening:
             while True:
                 await self._slots.acquire()
@@ -145,7 +145,7 @@ class _Server:
         types: list[tuple[str, str]],
         query: Mapping[str, str],
     ) -> _Page:
-        """One profile at a time: each costs the others time."""
+        """Take a profile and return it as a pprof page. Only one runs at a time, because they distort each other."""
         seconds = _seconds(query)
         if not 0 < seconds <= LONGEST:
             return _text(f"seconds must be more than 0, and at most {LONGEST:g}\n", 400)
@@ -165,7 +165,7 @@ def _tasks(query: Mapping[str, str]) -> _Page:
 
 
 def _seconds(query: Mapping[str, str]) -> float:
-    """How long to look; 0.0 for what is no number."""
+    """Return the profile duration from the `seconds` parameter (default 30), or 0.0 if it is not a number."""
     try:
         return float(query.get("seconds", "30"))
     except ValueError:

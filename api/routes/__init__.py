@@ -1,4 +1,4 @@
-"""The routes of the API, a module per URL subtree: the owner of a noun adds its module here."""
+"""Handlers of the REST API, with one module per URL subtree. New modules must be added to `MODULES`."""
 
 from dataclasses import replace
 
@@ -60,6 +60,6 @@ MODULES = (
 
 
 def declarations() -> list[Route]:
-    """The routes of all modules. Those of containers have two paths: newer clients know /1.0/instances alone."""
+    """Return all API routes. Container routes are also served under /1.0/instances, which newer clients require."""
     own = [one for module in MODULES for one in declared(module)]
     return own + [replace(one, path=one.path.replace(CONTAINERS, INSTANCES)) for one in own if CONTAINERS in one.path]

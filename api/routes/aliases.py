@@ -1,4 +1,4 @@
-"""/1.0/images/aliases (spec/rest.md 6, spec/images.md 2). Names may hold slashes."""
+"""The /1.0/images/aliases endpoints. Alias names may contain slashes."""
 
 from urllib.parse import quote
 
@@ -17,7 +17,7 @@ from lxdnode.node.store.documents import Draft, View
 
 @route("GET", "/1.0/images/aliases", answer=list[Alias])
 async def list_aliases(call: Call) -> Response:
-    """URLs, or objects with recursion; sorted by name."""
+    """List the image aliases sorted by name, as URLs or, with `recursion`, as objects."""
     view = await call.view()
     found = sorted((record for _id, record in view.all(ALIASES)), key=lambda alias: alias.name)
     return sync([_render(record) if call.recursion else _url(record.name) for record in found])
@@ -25,7 +25,7 @@ async def list_aliases(call: Call) -> Response:
 
 @route("POST", "/1.0/images/aliases", body=AliasesPost, once=True)
 async def create_alias(call: Call) -> Response:
-    """Gives an image a name; the target may be the beginning of a fingerprint."""
+    """Create an image alias. The target may be a fingerprint prefix."""
     body = await call.json(AliasesPost)
     await call.transact(lambda draft: rules.create_alias(draft, body.name, body.target, body.description))
     return created(_url(body.name))
@@ -33,7 +33,7 @@ async def create_alias(call: Call) -> Response:
 
 @route("GET", "/1.0/images/aliases/<path:name>", guest=True, answer=Alias)
 async def show_alias(call: Call) -> Response:
-    """One alias, with its ETag; to who is not trusted only that of a public image."""
+    """Get an image alias and its ETag. Untrusted clients can only see aliases of public images."""
     view = await call.view()
     record = rules.find_alias(view, call.arguments["name"])[1]
     if not call.caller.trusted and not _is_public(view, record):
@@ -43,19 +43,19 @@ async def show_alias(call: Call) -> Response:
 
 @route("PUT", "/1.0/images/aliases/<path:name>", body=AliasPut, once=True)
 async def replace_alias(call: Call) -> Response:
-    """Replaces target and description."""
+    """Replace an image alias's target and description."""
     return await _change(call, merges=False)
 
 
 @route("PATCH", "/1.0/images/aliases/<path:name>", extension="patch", body=AliasPut, once=True)
 async def patch_alias(call: Call) -> Response:
-    """Replaces what is given."""
+    """Update the given fields of an image alias."""
     return await _change(call, merges=True)
 
 
 @route("POST", "/1.0/images/aliases/<path:name>", body=AliasPost, once=True)
 async def rename_alias(call: Call) -> Response:
-    """Gives an alias another name."""
+    """Rename an image alias."""
     body = await call.json(AliasPost)
     await call.transact(lambda draft: rules.rename_alias(draft, call.arguments["name"], body.name))
     return created(_url(body.name))
@@ -63,7 +63,7 @@ async def rename_alias(call: Call) -> Response:
 
 @route("DELETE", "/1.0/images/aliases/<path:name>", once=True)
 async def delete_alias(call: Call) -> Response:
-    """Removes an alias; its image stays."""
+    """Delete an image alias, keeping the image."""
     await call.transact(lambda draft: rules.remove_alias(draft, call.arguments["name"]))
     return empty()
 

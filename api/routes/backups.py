@@ -1,4 +1,7 @@
-"""/1.0/containers/NAME/backups (spec/rest.md 5): seen on any member, made and sent by the one with the container."""
+"""The /1.0/containers/NAME/backups endpoints (API extension `container_backup`).
+
+Any member can list backups. Other requests are forwarded to the member that has the container.
+"""
 
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
@@ -25,7 +28,7 @@ _PATH = "/1.0/containers/<name>/backups"
 
 @route("GET", _PATH, extension=_EXTENSION, answer=list[Backup])
 async def list_backups(call: Call) -> Response:
-    """URLs, or objects with recursion, oldest first."""
+    """List a container's backups, oldest first, as URLs or, with `recursion`, as objects."""
     view, name = await call.view(), call.arguments["name"]
     found = [backup for _, backup in backup_rules.all_of(view, rules.find(view, name))]
     if call.recursion:
@@ -35,7 +38,7 @@ async def list_backups(call: Call) -> Response:
 
 @route("POST", _PATH, extension=_EXTENSION, body=BackupsPost)
 async def create_backup(call: Call) -> Response:
-    """Makes a backup of a container, running or not."""
+    """Create a backup of a running or stopped container."""
     here = await find_here(call)
     body = await call.json(BackupsPost)
     name = body.name or backup_rules.next_name(call.node.store.view(), here.id)
@@ -61,14 +64,14 @@ async def create_backup(call: Call) -> Response:
 
 @route("GET", f"{_PATH}/<backup>", extension=_EXTENSION, answer=Backup)
 async def show_backup(call: Call) -> Response:
-    """One backup."""
+    """Get a container backup."""
     view, name = await call.view(), call.arguments["name"]
     return sync(show(name, backup_rules.find(view, rules.find(view, name), call.arguments["backup"])[1]))
 
 
 @route("POST", f"{_PATH}/<backup>", extension=_EXTENSION, body=BackupPost)
 async def rename_backup(call: Call) -> Response:
-    """Gives a backup another name."""
+    """Rename a container backup."""
     here = await find_here(call)
     id, _ = backup_rules.find(call.node.store.view(), here.id, call.arguments["backup"])
     body = await call.json(BackupPost)
@@ -84,7 +87,7 @@ async def rename_backup(call: Call) -> Response:
 
 @route("DELETE", f"{_PATH}/<backup>", extension=_EXTENSION)
 async def delete_backup(call: Call) -> Response:
-    """Removes a backup."""
+    """Delete a container backup."""
     here = await find_here(call)
     id, _ = backup_rules.find(call.node.store.view(), here.id, call.arguments["backup"])
     delete = call.parts.containers.backups.delete
@@ -98,7 +101,7 @@ async def delete_backup(call: Call) -> Response:
 
 @route("GET", f"{_PATH}/<backup>/export", extension=_EXTENSION)
 async def export_backup(call: Call) -> Response:
-    """The tarball."""
+    """Download a container backup as a tarball."""
     here = await find_here(call)
     id, _ = backup_rules.find(call.node.store.view(), here.id, call.arguments["backup"])
     return await send_file(call.parts.containers.backups.path(id), {}, call.headers.get("range", ""))

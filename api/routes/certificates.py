@@ -1,4 +1,4 @@
-"""/1.0/certificates (spec/security.md 4)."""
+"""The /1.0/certificates endpoints, which manage the trust store."""
 
 from quart.wrappers import Response
 
@@ -15,7 +15,7 @@ from lxdnode.node.store.documents import Draft
 
 @route("GET", "/1.0/certificates", answer=list[Certificate])
 async def list_certificates(call: Call) -> Response:
-    """URLs, or objects with recursion."""
+    """List the trusted certificates as URLs or, with `recursion`, as objects."""
     view = await call.view()
     if call.recursion:
         return sync([_render(fingerprint, record) for fingerprint, record in view.all(CERTIFICATES)])
@@ -24,7 +24,10 @@ async def list_certificates(call: Call) -> Response:
 
 @route("POST", "/1.0/certificates", guest=True, body=CertificatesPost, once=True)
 async def add_certificate(call: Call) -> Response:
-    """Trusts a certificate: the one in the body, else the caller's own. Untrusted callers need the trust password."""
+    """Add the certificate in the body, or else the client's own, to the trust store.
+
+    Untrusted clients must supply the trust password.
+    """
     body = await call.json(CertificatesPost)
     check = await call.parts.configuration.admit(body.password, is_trusted=call.caller.trusted)
     rules.check_type(body.type)
@@ -38,7 +41,10 @@ async def add_certificate(call: Call) -> Response:
 
 
 def _presented(call: Call, body: CertificatesPost) -> tuple[bytes, str]:
-    """(DER, name): without a certificate in the body the connection's, named after its address as LXD does."""
+    """Return the DER certificate to trust and its name.
+
+    If the body has none, the connection's certificate is used and named after the client's address, as in LXD.
+    """
     if body.certificate:
         return rules.decode(body.certificate), body.name
     peer = call.caller.peer
@@ -51,21 +57,21 @@ def _presented(call: Call, body: CertificatesPost) -> tuple[bytes, str]:
 
 @route("GET", "/1.0/certificates/<fingerprint>", answer=Certificate)
 async def show_certificate(call: Call) -> Response:
-    """One certificate by fingerprint, or by the beginning of one."""
+    """Get a trusted certificate by its fingerprint or a fingerprint prefix."""
     shown = _render(*rules.find(await call.view(), call.arguments["fingerprint"]))
     return sync(shown, etag=etag_of(shown))
 
 
 @route("PUT", "/1.0/certificates/<fingerprint>", extension="certificate_update", body=CertificatePut, once=True)
 async def replace_certificate(call: Call) -> Response:
-    """Replaces name and type."""
+    """Replace a trusted certificate's name and type."""
     body = await call.json(CertificatePut)
     return await _change(call, body.name or "", body.type or "")
 
 
 @route("PATCH", "/1.0/certificates/<fingerprint>", extension="certificate_update", body=CertificatePut, once=True)
 async def patch_certificate(call: Call) -> Response:
-    """Replaces what is given."""
+    """Update the given fields of a trusted certificate."""
     body = await call.json(CertificatePut)
     return await _change(call, body.name, body.type)
 
@@ -82,7 +88,7 @@ async def _change(call: Call, name: str | None, kind: str | None) -> Response:
 
 @route("DELETE", "/1.0/certificates/<fingerprint>", once=True)
 async def delete_certificate(call: Call) -> Response:
-    """Ends the trust at once."""
+    """Remove a certificate from the trust store, with immediate effect."""
     await call.transact(lambda draft: rules.remove(draft, call.arguments["fingerprint"]))
     return empty()
 

@@ -1,4 +1,4 @@
-"""/1.0/cluster: the cluster and its members (spec/clustering.md)."""
+"""The /1.0/cluster endpoints (API extension `clustering`)."""
 
 from urllib.parse import quote
 
@@ -27,7 +27,7 @@ from lxdnode.node.wire.keypair import check
 
 @route("GET", "/1.0/cluster", extension="clustering", answer=Cluster)
 async def show_cluster(call: Call) -> Response:
-    """Whether this server is in a cluster, under which name, and which keys a joining member must give values for."""
+    """Get this server's clustering status and name, and the member-specific keys that a joining server must set."""
     view = await call.view()
     enabled = rules.is_clustered(view)
     name = rules.name_of(view, call.node.member) if enabled else ""
@@ -45,8 +45,7 @@ def _member_config(call: Call, view: View) -> list[MemberConfig]:
 
 @route("PUT", "/1.0/cluster", extension="clustering_join", body=ClusterPut)
 async def change_cluster(call: Call) -> Response:
-    """Makes this server the first member of a cluster, lets it join one, or takes it out of its cluster once
-    that goes on without it."""
+    """Bootstrap a cluster, join one, or become standalone after being removed from a cluster."""
     body = await call.json(ClusterPut)
     cluster, author = call.parts.cluster, call.caller.author
     if body.enabled and not body.server_name:
@@ -73,7 +72,7 @@ async def change_cluster(call: Call) -> Response:
 
 @route("PUT", "/1.0/cluster/certificate", extension="clustering_update_cert", body=ClusterCertificatePut)
 async def replace_certificate(call: Call) -> Response:
-    """Has all servers of the cluster show another certificate (PEM, may be a chain) with its key (PEM)."""
+    """Replace the PEM certificate (or chain) and key that all cluster members present to clients."""
     body = await call.json(ClusterCertificatePut)
     pair = check(body.cluster_certificate, body.cluster_certificate_key)
     await call.parts.endpoints.replace_shared(pair, call.caller.author, call.request)
@@ -82,7 +81,7 @@ async def replace_certificate(call: Call) -> Response:
 
 @route("GET", "/1.0/cluster/members", extension="clustering", answer=list[ClusterMember])
 async def list_members(call: Call) -> Response:
-    """URLs, or objects with recursion; by number."""
+    """List the cluster members in order of member ID, as URLs or, with `recursion`, as objects."""
     view = await call.view()
     members = rules.members(view)
     if call.recursion:
@@ -92,7 +91,7 @@ async def list_members(call: Call) -> Response:
 
 @route("GET", "/1.0/cluster/members/<name>", extension="clustering", answer=ClusterMember)
 async def show_member(call: Call) -> Response:
-    """One member."""
+    """Get a cluster member."""
     view = await call.view()
     shown = _render(call, view, rules.named(view, call.arguments["name"]))
     return sync(shown, etag=etag_of(shown))
@@ -100,7 +99,7 @@ async def show_member(call: Call) -> Response:
 
 @route("POST", "/1.0/cluster/members/<name>", extension="clustering", body=MemberPost, once=True)
 async def rename_member(call: Call) -> Response:
-    """Gives a member another name."""
+    """Rename a cluster member."""
     body = await call.json(MemberPost)
     await call.transact(lambda draft: rules.rename(draft, call.arguments["name"], body.server_name))
     return empty()
@@ -108,8 +107,10 @@ async def rename_member(call: Call) -> Response:
 
 @route("DELETE", "/1.0/cluster/members/<name>", extension="clustering")
 async def remove_member(call: Call) -> Response:
-    """Takes a member out of the cluster; `?force=1` also when it holds containers or cannot be reached. One that is to
-    remove itself has another one do it: its own log ends before it would learn of the outcome."""
+    """Remove a member from the cluster. With `?force=1`, do so even if it has containers or is unreachable.
+
+    A member forwards its own removal to another member, because it would not learn the outcome itself.
+    """
     name, force, removals = call.arguments["name"], call.query.get("force") == "1", call.parts.cluster.removals
     if rules.joining(await call.view(), name) and await removals.remove_joiner(name, force, call.caller.author):
         return empty()
@@ -131,7 +132,9 @@ def _render(call: Call, view: View, member: Member) -> ClusterMember:
     threshold = node.settings.number("cluster.offline_threshold")
     known = condition(view, member, runs, node.log.liveness(), threshold)
     if member.number == node.member and node.store.excluded:
-        known = Condition(BLOCKED, "the cluster goes on without this server: see lxd-node cluster status", known.age)
+        known = Condition(
+            BLOCKED, "this server is no longer part of the cluster: see lxd-node cluster status", known.age
+        )
     skew = node.log.skews().get(member.number)
     return ClusterMember(
         server_name=member.name,
@@ -143,5 +146,5 @@ def _render(call: Call, view: View, member: Member) -> ClusterMember:
         roles=_ROLES[role],
         version=runs.version,
         heartbeat_age=None if known.age == float("inf") else round(known.age, 1),
-        clock_skew=None if skew is None else round(skew, 3) + 0.0,  # never -0.0
+        clock_skew=None if skew is None else round(skew, 3) + 0.0,  # Avoid -0.0.
     )

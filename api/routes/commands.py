@@ -1,4 +1,4 @@
-"""/1.0/containers/NAME/exec and /logs: commands in containers, and what they and LXC wrote (spec/rest.md 4.1, 4)."""
+"""The /1.0/containers/NAME/exec and /logs endpoints."""
 
 import re
 from typing import Any
@@ -22,7 +22,7 @@ _LOG = re.compile(r"lxc\.log|lxc\.conf|(migration_|snapshot_|exec_)[^/]*")
 
 @route("POST", "/1.0/containers/<name>/exec", body=ExecPost)
 async def execute(call: Call) -> Response:
-    """Runs a command, with websockets for its streams or without any."""
+    """Run a command in a container, optionally with websockets for its standard streams."""
     here = await find_here(call)
     body = await call.json(ExecPost)
     interactive = body.interactive and body.wait_for_websocket
@@ -48,7 +48,7 @@ async def execute(call: Call) -> Response:
 
 @route("GET", "/1.0/containers/<name>/logs")
 async def list_logs(call: Call) -> Response:
-    """The URLs of the logs that can be read."""
+    """List the URLs of a container's log files."""
     here = await find_here(call)
     folder = trio.Path(_folder(call, here))
     found = [path.name for path in await folder.iterdir()] if await folder.is_dir() else []
@@ -59,7 +59,7 @@ async def list_logs(call: Call) -> Response:
 
 @route("GET", "/1.0/containers/<name>/logs/<file>")
 async def show_log(call: Call) -> Response:
-    """The text of one log."""
+    """Get the contents of a container log file."""
     here = await find_here(call)
     path = _log(call, here)
     try:
@@ -70,7 +70,7 @@ async def show_log(call: Call) -> Response:
 
 @route("DELETE", "/1.0/containers/<name>/logs/<file>")
 async def delete_log(call: Call) -> Response:
-    """Removes the log of a command."""
+    """Delete a container log file. lxc.log and lxc.conf cannot be deleted."""
     here = await find_here(call)
     path = _log(call, here)
     if path.name in _KEPT:

@@ -1,4 +1,4 @@
-"""/1.0/containers/NAME/console: its terminal by websockets, and what it has written (spec/rest.md 4.3)."""
+"""The /1.0/containers/NAME/console endpoints (API extension `console`)."""
 
 from quart.wrappers import Response
 
@@ -12,7 +12,7 @@ from lxdnode.node.containers.sessions import console
 
 @route("POST", "/1.0/containers/<name>/console", extension="console", body=ConsolePost)
 async def attach_console(call: Call) -> Response:
-    """Attaches to the console, with a websocket for the terminal and one for control."""
+    """Attach to a container's console, with one websocket for the terminal and one for control messages."""
     here = await find_here(call)
     body = await call.json(ConsolePost)
     session = console.Session(call.parts.containers.runner, here, body.width, body.height)
@@ -32,14 +32,14 @@ async def attach_console(call: Call) -> Response:
 
 @route("GET", "/1.0/containers/<name>/console", extension="console")
 async def show_console_log(call: Call) -> Response:
-    """What the console has written."""
+    """Get a container's console log."""
     here = await find_here(call)
     return raw(await console.read_log(call.parts.containers.runner.paths(here.name).console))
 
 
 @route("DELETE", "/1.0/containers/<name>/console", extension="console")
 async def clear_console_log(call: Call) -> Response:
-    """Empties the log of the console."""
+    """Clear a container's console log."""
     here = await find_here(call)
     await console.clear_log(call.parts.containers.runner.paths(here.name).console)
     return empty()

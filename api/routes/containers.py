@@ -1,4 +1,4 @@
-"""/1.0/containers: the containers of all members, through any member (spec/rest.md 3)."""
+"""The /1.0/containers endpoints. Any member serves them for the whole cluster."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -46,8 +46,10 @@ _rendered = RenderedContainers()
 
 @route("GET", "/1.0/containers", answer=list[Container])
 async def list_containers(call: Call) -> Response:
-    """URLs, or objects with recursion, sorted by name; `filter` keeps those that match. With recursion=2 the objects
-    have `state`, `snapshots` and `backups` (container_full)."""
+    """List the containers sorted by name, as URLs or, with `recursion`, as objects.
+
+    `filter` restricts the list. With `recursion=2`, each object includes `state`, `snapshots` and `backups`.
+    """
     view = await call.view()
     found = sorted((container.name, id) for id, container in view.all(CONTAINERS))
     seen = _seen(call, call.node.members.reachable())
@@ -65,14 +67,21 @@ async def list_containers(call: Call) -> Response:
 
 
 def _of_containers(kind: str) -> bool:
-    """Whether a list of one type of instances has containers. NodeError with LXD's words."""
+    """Return whether an `instance-type` filter value includes containers.
+
+    Raises:
+        NodeError: The instance type is invalid.
+    """
     if kind not in ("", "container", "virtual-machine"):
         raise NodeError("Invalid instance type")
     return kind != "virtual-machine"
 
 
 async def _full(call: Call, view: View, ids: list[str]) -> msgspec.Raw:
-    """Containers with all that belongs to them. Those of a member that does not answer are Error, their state null."""
+    """Render containers with their state, snapshots and backups (API extension `container_full`).
+
+    Containers on a member that does not respond have status Error and a null state.
+    """
     members = {id: container.member for id, container in view.all(CONTAINERS)}
     found = await states.of_members(call.node, call.parts.containers.runner, view, {members[id] for id in ids})
 
@@ -87,12 +96,15 @@ async def _full(call: Call, view: View, ids: list[str]) -> msgspec.Raw:
 
 @route("POST", "/1.0/containers", target=True, body=ContainersPost)
 async def create_container(call: Call) -> Response:
-    """Makes a container, on `target` or on the member with the fewest; a copy is made where its source is."""
+    """Create a container on the member `target`, or by default on the member with the fewest containers.
+
+    By default, a copy is created on the member that has its source.
+    """
     if call.headers.get("content-type", "") == BACKUP:
         return await _import(call)
     body = await call.json(ContainersPost)
     if body.type == "virtual-machine":
-        raise Invalid("lxd-node has containers only: make the virtual machine on another server")
+        raise Invalid("lxd-node supports containers only: create the virtual machine on another server")
     if body.type not in ("", "container"):
         raise Invalid("Invalid instance type")
     view = await call.view()
@@ -113,8 +125,11 @@ async def create_container(call: Call) -> Response:
 
 
 async def _import(call: Call) -> Response:
-    """Makes a container of a backup's tarball, on `target` or here; X-LXD-name and X-LXD-pool give it others than the
-    backup's. With `trusted=true`, or the setting of that name, one may have rights on the host."""
+    """Create a container from an uploaded backup tarball, on the member `target` or on this one.
+
+    X-LXD-name and X-LXD-pool override the backup's name and pool. A configuration that grants host privileges requires
+    `trusted=true` or the `backups.trusted` setting.
+    """
     view, target = await call.view(), call.query.get("target", "")
     member = creation.choose_member(view, call.node, target, forwarded=True)
     if member != call.node.member:
@@ -134,7 +149,7 @@ async def _import(call: Call) -> Response:
 
 @route("GET", "/1.0/containers/<name>", answer=Container)
 async def show_container(call: Call) -> Response:
-    """One container, with its ETag."""
+    """Get a container and its ETag."""
     view = await call.view()
     found = expand(view, rules.find(view, call.arguments["name"]))
     return sync(show(view, found, _seen(call, call.node.members.reachable())), etag=_etag(found))
@@ -142,7 +157,7 @@ async def show_container(call: Call) -> Response:
 
 @route("PUT", "/1.0/containers/<name>", body=ContainerPut)
 async def replace_container(call: Call) -> Response:
-    """Replaces config, devices, profiles, ephemeral and description, by an operation."""
+    """Replace a container's config, devices, profiles, ephemeral flag and description, or restore a snapshot."""
     here = await find_here(call)
     call.match(_etag(here))
     body = await call.json(ContainerPut)
@@ -170,7 +185,7 @@ async def replace_container(call: Call) -> Response:
 
 @route("PATCH", "/1.0/containers/<name>", extension="patch", body=ContainerPut)
 async def patch_container(call: Call) -> Response:
-    """Lays config over by key and devices by name; what is absent stays."""
+    """Update a container, merging config by key and devices by name. Omitted fields are unchanged."""
     here = await find_here(call)
     call.match(_etag(here))
     body = await call.json(ContainerPut)
@@ -191,7 +206,7 @@ def _merged(old: Expanded, body: ContainerPut) -> dict[str, Any]:
 
 
 def _kept_architecture(old: Expanded, body: ContainerPut) -> dict[str, str]:
-    """Another architecture; an unknown or absent one keeps the old."""
+    """Return the architecture field for an update: the requested one if valid, otherwise the current one."""
     try:
         return {"architecture": canonical(body.architecture)}
     except ValueError:
@@ -204,8 +219,7 @@ async def _update(call: Call, id: str, change: Callable[[Expanded], Mapping[str,
 
 @route("POST", "/1.0/containers/<name>", target=True, body=ContainerPost)
 async def rename_or_move_container(call: Call) -> Response:
-    """Gives the container another name, moves it to the member `target` or another pool, or sends it to another
-    server."""
+    """Rename a container, move it to the member `target` or to another pool, or migrate it to another server."""
     body = await call.json(ContainerPost)
     if body.migration and call.query.get("target") and (taken := await _take(call, body.name)):
         return taken
@@ -228,9 +242,9 @@ async def rename_or_move_container(call: Call) -> Response:
 
 
 def _change_pool(call: Call, here: Expanded, body: ContainerPost) -> Response:
-    """Moves a stopped container to another pool of its member; it may get another name then."""
+    """Move a stopped container to another storage pool on the same member, optionally renaming it."""
     if call.query.get("target"):
-        raise Invalid("A container moves to another member, or to another pool: do one after the other")
+        raise Invalid("Cannot move a container to another member and another pool at once: do one after the other")
     _check_movable(call.node.store.view(), here, name := body.name or here.name)
     pool = call.node.store.view().named(POOLS, body.pool)[1].name
     own, author, alone = call.parts.containers, call.caller.author, body.container_only or body.instance_only
@@ -254,7 +268,10 @@ def _check_movable(view: View, here: Expanded, name: str, live: bool = False) ->
 
 
 async def _take(call: Call, name: str) -> Response | None:
-    """Moves a container whose member is away, if all members see its data: the new one does it alone."""
+    """Move a container on shared storage away from an offline member, which takes no part in the move.
+
+    Returns None if the member is reachable or the storage is not shared.
+    """
     view, moves = await call.view(), call.parts.containers.moves
     found = expand(view, rules.find(view, call.arguments["name"]))
     if found.container.member in {*call.node.members.reachable(), call.node.member} or not moves.is_shared(found.id):
@@ -267,7 +284,7 @@ async def _take(call: Call, name: str) -> Response | None:
 
 
 def _move(call: Call, here: Expanded, name: str, live: bool) -> Response:
-    """Moves a container to another member, data and all (spec/clustering.md 8); `live`: also one that runs."""
+    """Move a container and its data to another member. With `live`, it may be running."""
     view, author = call.node.store.view(), call.caller.author
     target = creation.choose_member(view, call.node, call.query["target"], forwarded=True)
     if target == call.node.member:
@@ -287,7 +304,7 @@ def _move(call: Call, here: Expanded, name: str, live: bool) -> Response:
 
 @route("DELETE", "/1.0/containers/<name>")
 async def delete_container(call: Call) -> Response:
-    """Deletes a stopped container."""
+    """Delete a stopped container."""
     here = await find_here(call)
     rules.check_stopped(here)
     return begin(
@@ -297,7 +314,7 @@ async def delete_container(call: Call) -> Response:
 
 @route("GET", "/1.0/containers/<name>/state", answer=State)
 async def show_state(call: Call) -> Response:
-    """What the container uses now."""
+    """Get a container's runtime state and resource usage."""
     here = await find_here(call)
     return sync(await states.read(call.parts.containers.runner, here))
 
@@ -327,7 +344,7 @@ _ACTIONS = {
 
 @route("PUT", "/1.0/containers/<name>/state", body=StatePut)
 async def change_state(call: Call) -> Response:
-    """Starts, stops, restarts, freezes or unfreezes the container."""
+    """Start, stop, restart, freeze or unfreeze a container."""
     here = await find_here(call)
     body = await call.json(StatePut)
     action = _ACTIONS.get(body.action)
@@ -339,7 +356,7 @@ async def change_state(call: Call) -> Response:
 
 @route("GET", "/internal/containers/states")
 async def list_states(call: Call) -> Response:
-    """The states of this member's containers by id; only members may ask."""
+    """Get the runtime state of this member's containers by ID. For cluster members only."""
     if call.caller.member is None:
         raise Forbidden()
     return sync(await states.here(call.node, call.parts.containers.runner, call.node.store.view()))
@@ -347,7 +364,7 @@ async def list_states(call: Call) -> Response:
 
 @route("POST", "/internal/containers/settle", body=ChangedProfile)
 async def apply_profile(call: Call) -> Response:
-    """Brings a profile that another member changed to the containers of this one; only members may ask."""
+    """Apply a profile changed through another member to this member's containers. For cluster members only."""
     if call.caller.member is None:
         raise Forbidden()
     body = await call.json(ChangedProfile)
@@ -357,8 +374,12 @@ async def apply_profile(call: Call) -> Response:
 
 
 async def find_here(call: Call) -> Expanded:
-    """The container that a request names. Elsewhere when another member holds it; Unavailable while the
-    documents of this one are older than its host."""
+    """Return the container named in the request's path, which must be on this member.
+
+    Raises:
+        Elsewhere: The container is on another member, to which the request is then forwarded.
+        Unavailable: This member's database has not caught up with its host's state.
+    """
     view: View = await call.view()
     found = expand(view, rules.find(view, call.arguments["name"]))
     if found.container.member != call.node.member:
@@ -373,7 +394,7 @@ def _seen(call: Call, members: Iterable[int]) -> Seen:
 
 
 def quoted_url(name: str) -> str:
-    """Where a container is read; a snapshot's `CT/SNAP` keeps its slash."""
+    """Return the API URL of a container. The slash in a snapshot name (`CT/SNAP`) is not escaped."""
     return f"/1.0/containers/{quote(name)}"
 
 
@@ -385,7 +406,7 @@ def begin(
     *more: str,
     deferred_cancel: bool = False,
 ) -> Response:
-    """202 with an operation on a container (and on others). `deferred_cancel`: see `Operations.create`."""
+    """Start an operation on the container `name` (and any in `more`), and return its 202 response."""
     resources = {"containers": [quoted_url(name), *(quoted_url(one) for one in more)]}
     return operation(
         call.node.operations.create(

@@ -1,4 +1,4 @@
-"""/1.0/events: a websocket with what happens on the cluster (spec/rest.md 1.8)."""
+"""The /1.0/events websocket, which streams the events of the whole cluster."""
 
 import re
 from collections.abc import Awaitable
@@ -12,15 +12,18 @@ from lxdnode.node.operations.events import TYPES, Listener, encode, lifecycle
 
 _SINCE = re.compile(r"([0-9]{1,18})(?:\.([0-9]{1,9}))?")
 _POLICY, _RESTART = 1008, 1012
-"""Codes of a close (RFC 6455 7.4.1)."""
+"""Websocket close codes (RFC 6455, 7.4.1)."""
 
 
 @route("GET", "/1.0/events", websocket=True, extension="event_lifecycle")
 async def listen(call: Call) -> None:
-    """Sends events until either side ends; `type=a,b` chooses. A member gets this member's own only.
+    """Stream events over a websocket. `type=a,b` selects the event types.
 
-    `since=INDEX` or the `id` of an event: first the lifecycle events that followed it, without gap or duplicate, from
-    whichever member; what nobody knows any more is an event of type gap. Such a reader may take its time."""
+    With `since`, a log index or an event's `id`, the lifecycle events after that point are replayed first, without loss
+    or duplicates and regardless of the member used. Events no longer in the history are reported as one event of type
+    `gap`. A replaying client is not disconnected for reading slowly. Cluster members receive only this member's own
+    events.
+    """
     types = frozenset(call.query.get("type", "").split(",")) & frozenset(TYPES) or frozenset(TYPES)
     local, since = call.caller.member is not None, _since(call.query.get("since", ""))
     replayed = since is not None and "lifecycle" in types and not local
@@ -35,7 +38,7 @@ async def listen(call: Call) -> None:
 
 
 def _since(text: str) -> tuple[int, float] | None:
-    """(index, number) of the last event that a client has seen; a bare index stands for all of it."""
+    """Parse `since` into the (index, number) of the last event seen. A bare index covers all its events."""
     if not text:
         return None
     match = _SINCE.fullmatch(text)
@@ -54,7 +57,7 @@ async def _until_gone(sending: Awaitable[None]) -> None:
 async def _send(call: Call, listener: Listener) -> None:
     async for message in listener:
         await call.socket.send(message)
-    # It did not keep up: it must not take the gap for silence.
+    # The client fell behind. Close the socket, so that it knows that events were lost.
     await call.socket.close(_POLICY, "too slow: events were lost")
 
 
@@ -63,7 +66,7 @@ async def _replay(call: Call, since: tuple[int, float]) -> None:
     async for item in call.parts.history.replay(call.node.log, index if number == float("inf") else index - 1):
         for message in lifecycle(item, after=since):
             await call.socket.send(encode(message))
-    await call.socket.close(_RESTART, "this member has another store now: indexes mean something else")
+    await call.socket.close(_RESTART, "this member's database was replaced: earlier event indexes are no longer valid")
 
 
 async def _end_with_client(call: Call, scope: trio.CancelScope) -> None:

@@ -1,6 +1,7 @@
-"""/1.0/containers/NAME/files: files of running and stopped containers (spec/rest.md 4.4).
+"""The /1.0/containers/NAME/files endpoints, for running and stopped containers.
 
-Owns the headers and the streaming; what a path may reach is `drivers/runtime/files.py`'s."""
+The runtime driver confines path resolution to the container's root file system.
+"""
 
 import errno
 import os
@@ -25,15 +26,15 @@ from lxdnode.node.containers.records import Expanded
 from lxdnode.node.errors import Forbidden, Invalid, NodeError, NotFound
 
 _CHUNK = 2**20
-"""Bytes that one turn of a thread reads or writes: 256 KiB cost a third of the rate."""
+"""Bytes per read or write in a worker thread. With 256 KiB, throughput drops by a third."""
 _UNSIZED = 64 * 2**20
-"""Most bytes that are read of a file without a size."""
+"""Maximum bytes read from a file that reports no size, such as those in /proc."""
 T = TypeVar("T")
 
 
 @route("GET", "/1.0/containers/<name>/files")
 async def read_file(call: Call) -> Response:
-    """A file as it is, a link's target, or the names in a directory."""
+    """Get a file's contents, a symlink's target or a directory's entries from a container."""
     here = await find_here(call)
     path = _path(call)
     try:
@@ -56,14 +57,18 @@ async def read_file(call: Call) -> Response:
 
 
 def _shown(names: list[str]) -> list[str]:
-    """Names as text, each once. `lxc file pull -r` takes what has one name twice as a link, and then writes into the
-    file of its own machine to which that leads."""
+    """Convert directory entries to valid UTF-8 and remove the resulting duplicates.
+
+    Given a duplicate name, `lxc file pull -r` could create a symlink and then write through it on the client's machine.
+    """
     return list(dict.fromkeys(os.fsencode(name).decode(errors="replace") for name in names))
 
 
 def _read(root: Root, path: str) -> tuple[Status, list[str] | str | bytes | int]:
-    """What is at a path: names, a link's target, the bytes of a small file, or a descriptor of a large one. The kernel
-    gives its own files (/proc) no size: they are read until they end."""
+    """Return a path's status and content: directory entries, a symlink target, bytes, or a large file's descriptor.
+
+    Files that report no size, such as those in /proc, are read to EOF.
+    """
     status = root.status(path)
     if status.type == "directory":
         return status, root.list(path)
@@ -77,15 +82,20 @@ def _read(root: Root, path: str) -> tuple[Status, list[str] | str | bytes | int]
 
 
 def _read_unsized(file: BinaryIO) -> bytes:
-    """PermissionError for a setting in /proc/sys. Those belong to the namespaces of who reads, and ours are the host's.
+    """Read a file that reports no size, refusing files in /proc/sys.
 
-    They are known by refusing so large a read, wherever the container has mounted them. Rejected: smaller reads."""
+    Sysctl files would show the values of the reader's namespaces, which are the host's. They are recognized, wherever
+    they are mounted, by failing this large read with ENOMEM, so do not use smaller reads.
+
+    Raises:
+        PermissionError: The file is a sysctl.
+    """
     try:
         return file.read(_UNSIZED)
     except OSError as error:
         if error.errno != errno.ENOMEM:
             raise
-        words = "Settings of the kernel are read only inside the container. Use a command there (lxc exec)"
+        words = "Kernel settings (sysctls) can only be read from inside the container. Use lxc exec"
         raise PermissionError(errno.EPERM, words) from None
 
 
@@ -94,8 +104,10 @@ def _left_open(read: tuple[Status, object]) -> list[int]:
 
 
 async def _stream(container: str, descriptor: int, first: int, size: int) -> AsyncIterator[bytes]:
-    """Exactly `size` bytes of a file from `first` on, as the head promised; one that shrinks meanwhile ends the
-    connection."""
+    """Yield exactly `size` bytes of a file, starting at offset `first`, then close the descriptor.
+
+    If the file shrinks, the connection is aborted, because the Content-Length has already been sent.
+    """
     try:
         os.lseek(descriptor, first, os.SEEK_SET)
         while size:
@@ -110,7 +122,7 @@ async def _stream(container: str, descriptor: int, first: int, size: int) -> Asy
 
 @route("POST", "/1.0/containers/<name>/files")
 async def write_file(call: Call) -> Response:
-    """Writes or makes a file, a directory or a link."""
+    """Create or write a file, directory or symlink in a container."""
     here = await find_here(call)
     path, attributes = _path(call), _attributes(call)
     kind, write = call.headers.get("x-lxd-type", "") or "file", call.headers.get("x-lxd-write", "") or "overwrite"
@@ -138,7 +150,7 @@ async def write_file(call: Call) -> Response:
 
 
 async def _write(call: Call, here: Expanded, path: str, attributes: Attributes, append: bool) -> None:
-    """Streams the body into a file. One that comes in one piece costs two turns of a thread."""
+    """Stream the request body into a file in the container. A small body needs only two worker thread calls."""
     pieces = _pieces(call.stream())
     first = await anext(pieces)
 
@@ -160,7 +172,7 @@ async def _write(call: Call, here: Expanded, path: str, attributes: Attributes, 
 
 
 async def _pieces(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """The chunks in pieces of about 1 MiB; at least one, which may be empty."""
+    """Regroup chunks into pieces of about 1 MiB. Always yields at least one piece, which may be empty."""
     piece = bytearray()
     async for chunk in chunks:
         piece += chunk
@@ -178,7 +190,7 @@ def _write_all(descriptor: int, data: bytes) -> None:
 
 @route("DELETE", "/1.0/containers/<name>/files", extension="file_delete")
 async def delete_file(call: Call) -> Response:
-    """Removes a file, a link or an empty directory."""
+    """Delete a file, symlink or empty directory in a container."""
     here = await find_here(call)
     path = _path(call)
     check_kept(call.node, call.parts.containers.runner, here)
@@ -193,7 +205,10 @@ async def delete_file(call: Call) -> Response:
 async def _in_root(
     call: Call, here: Expanded, work: Callable[[Root], T], descriptors: Callable[[T], list[int]] = lambda _: []
 ) -> T:
-    """Does `work` with the container's files in a thread; see `open_files`. NodeError with the host's words."""
+    """Run `work` on the container's root file system in a worker thread, translating OS errors to API errors.
+
+    Errors for a missing path or a wrong file type are left to the caller.
+    """
 
     def do() -> T:
         with open_root(call.node, call.parts.containers.runner, here.id) as root:
@@ -215,7 +230,7 @@ def _path(call: Call) -> str:
     if not path:
         raise Invalid("missing path argument")
     if "\0" in path:
-        raise Invalid("the path holds a zero byte")
+        raise Invalid("the path contains a zero byte")
     return path
 
 
@@ -229,7 +244,10 @@ def _headers(status: Status) -> dict[str, Any]:
 
 
 def _attributes(call: Call) -> Attributes:
-    """Owner and mode of the request; what is not a number counts as absent. A mode is octal only with a leading 0."""
+    """Parse the X-LXD-uid, X-LXD-gid and X-LXD-mode headers, ignoring values that are not numbers.
+
+    The mode is octal only if it has a leading 0.
+    """
 
     def parse(name: str) -> int | None:
         text = call.headers.get(name, "")

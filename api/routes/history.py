@@ -1,4 +1,4 @@
-"""/internal/history: what was changed, by whom and from what to what, for the lxd-node command; and for members."""
+"""The /internal/history endpoints, used by `lxd-node history` and by members that backfill their history."""
 
 from quart.wrappers import Response
 
@@ -10,14 +10,14 @@ from lxdnode.node.errors import Forbidden, Invalid
 
 @route("GET", "/internal/history")
 async def show_history(call: Call) -> Response:
-    """{entries, gaps} (`node/history/`): rows as `since`, `until`, `object`, `author` and `limit` select them."""
+    """Get the history entries and gaps selected by `since`, `until`, `object`, `author` and `limit`."""
     await call.view()
     return sync(await call.parts.history.find(call.query))
 
 
 @route("GET", "/internal/history/chunks")
 async def show_chunks(call: Call) -> Response:
-    """Behind index `after`, up to `until`, as the files have it, secrets included: for members that missed it."""
+    """Get raw history data, including secrets, from after index `after` up to `until`. For cluster members only."""
     if call.caller.member is None:
         raise Forbidden()
     after, until = call.query.get("after", ""), call.query.get("until", "")

@@ -1,4 +1,4 @@
-"""/1.0/images (spec/rest.md 6, spec/images.md). Aliases: `aliases.py`."""
+"""The /1.0/images endpoints, except for aliases."""
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -33,12 +33,15 @@ from lxdnode.node.store.documents import Draft, View
 from lxdnode.node.version import VERSION
 
 DOWNLOADING = "Downloading image"
-"""The description of the operation of every new image, wherever it comes from."""
+"""Description of every operation that adds an image, whatever its source."""
 
 
 @route("GET", "/1.0/images", guest=True, answer=list[Image])
 async def list_images(call: Call) -> Response:
-    """URLs, or objects with recursion, sorted by fingerprint; public ones only for who is not trusted."""
+    """List the images sorted by fingerprint, as URLs or, with `recursion`, as objects.
+
+    Untrusted clients see only public images.
+    """
     view = await call.view()
     found = rules.all_images(view, public_only=not call.caller.trusted)
     if not call.recursion and not call.query.get("filter"):
@@ -49,19 +52,21 @@ async def list_images(call: Call) -> Response:
 
 
 def _token(call: Call) -> Operation | None:
-    """The token that expects the image of an upload, if the request has its secret."""
+    """Return the push token that matches an upload's secret and fingerprint headers, or None."""
     secret, fingerprint = call.headers.get("x-lxd-secret", ""), call.headers.get("x-lxd-fingerprint", "")
     return pushes.find(call.node, fingerprint, secret) if secret else None
 
 
 @route("POST", "/1.0/images", body=ImagesPost, invited=lambda call: _token(call) is not None)
 async def create_image(call: Call) -> Response:
-    """Takes an upload in (unified, or multipart with metadata and rootfs), makes an image of a container, or downloads
-    one from another server. A server that was given a token may upload what that expects, and nothing else."""
+    """Add an image from an upload (unified or multipart), from a container or snapshot, or from another server.
+
+    An untrusted server with a push token may upload only the image that the token names.
+    """
     if (token := _token(call)) is not None:
         return await _receive(call, call.stream(), token)
     if not call.caller.trusted:
-        raise Forbidden  # Another request has used the token up since this one was let in.
+        raise Forbidden  # Another request has used the token since this one was authorized.
     chunks = call.stream()
     first = await anext(chunks, b"")
     is_json = call.headers.get("content-type", "").startswith("application/json")
@@ -72,7 +77,7 @@ async def create_image(call: Call) -> Response:
 
 
 async def _receive(call: Call, chunks: AsyncIterator[bytes], token: Operation | None) -> Response:
-    """Takes an upload in; one that a `token` expects uses that up."""
+    """Receive an image upload and start its import. A push `token`, if given, is consumed."""
     if token is not None:
         token.cancel()
     incoming = call.parts.images.incoming(leaves_room=token is not None)
@@ -102,8 +107,11 @@ async def _with_first(first: bytes, chunks: AsyncIterator[bytes]) -> AsyncIterat
 
 
 def _import(call: Call, incoming: Incoming, wanted: Upload | Invalid, token: Operation | None) -> Operation:
-    """The operation that makes an image of what has arrived, or that shows why it is none: LXD refuses there. Who came
-    with a `token` waits for its end with the same secret."""
+    """Start the operation that imports an uploaded image.
+
+    As in LXD, an invalid upload fails the operation rather than the request. A client that used a push `token` can wait
+    for the operation with the same secret.
+    """
     author = call.caller.author if token is None else token.author
     secret = {} if token is None else {"secret": (token.metadata or {})["secret"]}
 
@@ -137,9 +145,13 @@ async def _create_from_source(call: Call, body: ImagesPost) -> Response:
 
 
 def _expect(call: Call, body: ImagesPost) -> Operation:
-    """The token with which another server may send an image here. Invalid without a whole fingerprint."""
+    """Create a token that lets another server push an image to this one.
+
+    Raises:
+        Invalid: The request does not contain the image's full fingerprint.
+    """
     if not is_fingerprint(body.source.fingerprint):
-        raise Invalid("An image that is to be pushed here needs its whole fingerprint")
+        raise Invalid("Pushing an image to this server requires its full fingerprint")
     wanted = Upload(
         public=body.public, properties=body.properties, expected=body.source.fingerprint, aliases=_aliases(body)
     )
@@ -147,7 +159,7 @@ def _expect(call: Call, body: ImagesPost) -> Operation:
 
 
 def _download(call: Call, body: ImagesPost) -> Operation:
-    """The operation that brings an image of another server, and lays what was asked over it."""
+    """Start the operation that downloads an image from another server and applies the requested properties."""
     images, author, secret = call.parts.images, call.caller.author, body.source.secret
     kept = Kept(auto_update=body.auto_update, public=body.public, is_recorded=body.source.type == "url")
 
@@ -173,7 +185,11 @@ def _download(call: Call, body: ImagesPost) -> Operation:
 
 
 async def _remote(call: Call, source: Asked) -> Remote:
-    """The image of another server that a request names. NodeError with LXD's words."""
+    """Resolve a request's image source to a remote image.
+
+    Raises:
+        NodeError: The source lacks an alias, fingerprint or URL.
+    """
     if source.type == "image":
         if not (source.alias or source.fingerprint):
             raise NodeError("must specify one of alias or fingerprint for init from image")
@@ -211,7 +227,7 @@ def _publish(call: Call, body: ImagesPost) -> Operation:
 
 
 def _check_source(source: Asked) -> None:
-    """LXD's refusals of a source, which the operation shows."""
+    """Validate the container or snapshot name of a publish request, with LXD's error messages."""
     if not source.name:
         raise NodeError("No source provided")
     if source.type == "snapshot":
@@ -223,7 +239,7 @@ def _check_source(source: Asked) -> None:
 
 @route("GET", "/1.0/images/<fingerprint>", guest=True, answer=Image)
 async def show_image(call: Call) -> Response:
-    """One image by the beginning of its fingerprint, with its ETag."""
+    """Get an image and its ETag by fingerprint or fingerprint prefix."""
     view = await call.view()
     fingerprint, record = _find(call, view)
     return sync(_render(view, fingerprint, record), etag=_etag(record))
@@ -231,19 +247,19 @@ async def show_image(call: Call) -> Response:
 
 @route("PUT", "/1.0/images/<fingerprint>", body=ImagePut, once=True)
 async def replace_image(call: Call) -> Response:
-    """Replaces auto_update, public and properties; an absent one is off or empty."""
+    """Replace an image's `auto_update`, `public` and `properties`. Omitted fields become false or empty."""
     return await _change(call, merges=False)
 
 
 @route("PATCH", "/1.0/images/<fingerprint>", extension="patch", body=ImagePut, once=True)
 async def patch_image(call: Call) -> Response:
-    """Lays properties over by key; what is absent stays."""
+    """Update an image, merging properties by key. Omitted fields are unchanged."""
     return await _change(call, merges=True)
 
 
 @route("DELETE", "/1.0/images/<fingerprint>")
 async def delete_image(call: Call) -> Response:
-    """Deletes an image with its aliases and its files on every member."""
+    """Delete an image, its aliases, and its files on every member."""
     given, author = call.arguments["fingerprint"], call.caller.author
 
     async def run(_operation: Operation) -> None:
@@ -259,11 +275,12 @@ async def delete_image(call: Call) -> Response:
 
 @route("GET", "/1.0/images/<fingerprint>/export", guest=True)
 async def export_image(call: Call) -> Response:
-    """The image's file, or both as multipart, from this member or from one that has them."""
+    """Download an image's file, or both files of a split image as multipart, from any member that has them."""
     view = await call.view()
     fingerprint, record = _find(call, view)
     files = call.parts.images.here(fingerprint)
-    if files is None and not (record.public or call.caller.trusted):  # No other member knows its secret.
+    # Do not forward: only this member knows the token's secret.
+    if files is None and not (record.public or call.caller.trusted):
         files = await call.parts.images.provide(fingerprint)
     if files is None:
         if call.caller.member is None and (holder := call.parts.images.holder(fingerprint)) is not None:
@@ -274,7 +291,7 @@ async def export_image(call: Call) -> Response:
 
 @route("POST", "/1.0/images/<fingerprint>/export", body=ImageExportPost)
 async def push_image(call: Call) -> Response:
-    """Sends the image to another server that expects it."""
+    """Push an image to another server that has issued a token for it."""
     fingerprint, _record = rules.find(await call.view(), call.arguments["fingerprint"])
     files = call.parts.images.here(fingerprint)
     if files is None:
@@ -296,7 +313,7 @@ async def push_image(call: Call) -> Response:
 
 @route("POST", "/1.0/images/<fingerprint>/secret")
 async def create_secret(call: Call) -> Response:
-    """A token with which an untrusted client may have a private image once."""
+    """Create a token that lets an untrusted client download a private image once."""
     view = await call.view()
     fingerprint, _record = rules.find(view, call.arguments["fingerprint"])
     return operation(
@@ -312,7 +329,7 @@ async def create_secret(call: Call) -> Response:
 
 @route("POST", "/1.0/images/<fingerprint>/refresh", extension="image_force_refresh")
 async def refresh_image(call: Call) -> Response:
-    """Looks for a newer image at the source, which takes its place: `refreshed` says whether there was one."""
+    """Update an image from its source. `refreshed` in the result tells whether a newer image was found."""
     fingerprint, _record = rules.find(await call.view(), call.arguments["fingerprint"])
     updates, author = call.parts.updates, call.caller.author
 
@@ -325,7 +342,7 @@ async def refresh_image(call: Call) -> Response:
 
 @route("GET", "/internal/images/<fingerprint>/<part>")
 async def send_part(call: Call) -> Response:
-    """A file of an image (`metadata` or `rootfs`) for another member."""
+    """Download an image's `metadata` or `rootfs` file. For cluster members only."""
     if call.caller.member is None:
         raise Forbidden()
     files = call.parts.images.here(call.arguments["fingerprint"])
@@ -356,10 +373,10 @@ async def _change(call: Call, *, merges: bool) -> Response:
 
 
 def _find(call: Call, view: View) -> tuple[str, Record]:
-    """The image in the path, if the caller may see it: a private one only trusted, or with a secret for it."""
+    """Look up the image named in the request's path. Private images need a trusted caller or a valid secret."""
     given = call.arguments["fingerprint"]
     if not call.caller.trusted and (secret := call.query.get("secret")):
-        with suppress(NodeError):  # That several match would tell of private ones.
+        with suppress(NodeError):  # An ambiguity error would reveal private images.
             fingerprint, record = rules.find(view, given)
             if not record.public and call.parts.images.admits(_url(fingerprint), secret):
                 return fingerprint, record
@@ -375,7 +392,7 @@ def _etag(record: Record) -> str:
 
 
 def _last_used(use: Use | None) -> datetime:
-    """When a container was last made of an image; never is Go's zero time."""
+    """Return when an image was last used to create a container, or Go's zero time if it never was."""
     return moment(use.last_used_at if use else FIRST)
 
 

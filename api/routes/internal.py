@@ -1,4 +1,4 @@
-"""/internal: what members ask of each other, and the lxd-node command of its daemon. Not part of the public API."""
+"""The /internal endpoints used by cluster members and the `lxd-node` command. They are not part of the public API."""
 
 import msgspec
 import trio
@@ -16,17 +16,17 @@ from lxdnode.node.store.documents import View
 from lxdnode.node.wire.keypair import check
 
 _KEPT_LIMIT = 4.0
-"""Seconds; who asks waits a little longer."""
+"""Seconds to wait for the disk. The requesting member waits slightly longer."""
 
 
 class Drop(msgspec.Struct):
-    """The number of a member whose join has failed."""
+    """Request body that identifies a member whose join has failed."""
 
     number: int
 
 
 class Certificate(msgspec.Struct):
-    """A certificate, which may be a chain, and its key, both PEM."""
+    """Request body with a PEM certificate (or chain) and its PEM private key."""
 
     certificate: str = ""
     key: str = ""
@@ -34,7 +34,7 @@ class Certificate(msgspec.Struct):
 
 @route("GET", "/internal/ready")
 async def show_ready(call: Call) -> Response:
-    """200 once the containers that start with the daemon have done so; else why they have not."""
+    """Check that the daemon is ready: return 200 once autostart containers have started, otherwise 503."""
     if not call.parts.containers.boot.done.is_set():
         call.node.store.check_quorum()
         raise Unavailable("LXD daemon setup in progress")
@@ -43,22 +43,22 @@ async def show_ready(call: Call) -> Response:
 
 @route("GET", "/internal/transaction")
 async def give_transaction(call: Call) -> Response:
-    """An id for the header X-LXD-Node-Transaction: a write under it can be repeated, also when no answer came."""
+    """Get a transaction ID for the X-LXD-Node-Transaction header, which makes a write request safe to retry."""
     return sync(call.node.store.new_id())
 
 
 @route("GET", "/internal/kept")
 async def await_kept(call: Call) -> Response:
-    """200 once this member would know all that is committed by now after a crash, without the others."""
+    """Wait until this member has persisted all committed changes, so that it would apply them after a crash."""
     with trio.move_on_after(_KEPT_LIMIT):
         await call.node.log.caught_up(known=True)
         return empty()
-    raise Unavailable("Nothing was changed: the disk of a member is behind. Try again later")
+    raise Unavailable("Nothing was changed: a member has not yet written the latest changes to disk. Try again later")
 
 
 @route("PUT", "/internal/certificate", target=True, body=Certificate)
 async def replace_certificate(call: Call) -> Response:
-    """Gives this member, or the one that `target` names, another certificate and key of its own."""
+    """Replace the own certificate and key of this member, or of the member `target`."""
     body = await call.json(Certificate)
     if (target := call.other_target(await call.view())) is not None:
         return forward(call, target)
@@ -68,28 +68,31 @@ async def replace_certificate(call: Call) -> Response:
 
 @route("PUT", "/internal/shutdown")
 async def shut_down(call: Call) -> Response:
-    """Stops the containers of this member, then ends its daemon; answers before it does."""
+    """Stop this member's containers and then its daemon. The response is sent first."""
     call.node.shutdown.set()
     return empty()
 
 
 @route("GET", "/internal/cluster/status")
 async def show_status(call: Call) -> Response:
-    """How the store and the members do, from this member's own state: it answers without a quorum too."""
+    """Get the status of the database and the cluster members as this member sees it. Works without quorum."""
     return sync(await status.describe(call.node, call.parts.storage, call.parts.images))
 
 
 @route("POST", "/internal/cluster/accept", guest=True, body=Joiner)
 async def accept_member(call: Call) -> Response:
-    """Lets a server join that is trusted or knows the trust password; it shows the key that it will have here."""
+    """Accept a joining server that is trusted or knows the trust password.
+
+    Its TLS client certificate becomes its member certificate.
+    """
     joiner = await call.json(Joiner)
-    # The key of an unfinished join does not count: it could renew that for ever.
+    # A key from an unfinished join does not count as trusted, or the join could be renewed forever.
     is_trusted = call.caller.trusted if call.caller.member is None else call.node.trust.is_client(call.caller.peer)
     check = await call.parts.configuration.admit(joiner.password, is_trusted=is_trusted)
     if not call.caller.peer.certificate:
-        raise Forbidden("a joining server must show its certificate")
+        raise Forbidden("a joining server must present a client certificate")
     if not is_trusted and call.node.authority is not None and not is_valid(call.caller.peer):
-        raise Forbidden("a joining server needs a valid certificate that the CA has issued: see lxd-node certificate")
+        raise Forbidden("a joining server needs a valid certificate issued by the CA: see lxd-node certificate")
 
     def check_both(view: View) -> None:
         check_lasts(call.caller, view)
@@ -100,16 +103,17 @@ async def accept_member(call: Call) -> Response:
 
 @route("GET", "/internal/cluster/digest")
 async def show_digest(call: Call) -> Response:
-    """The index that this member has applied, and a checksum of all it holds there: the same on every member."""
+    """Get this member's applied log index and a digest of its database, for comparison with other members."""
     state = call.node.log.state
     return sync({"index": state.index, "digest": await trio.to_thread.run_sync(state.digest)})
 
 
 @route("POST", "/internal/cluster/refetch", guest=True)
 async def record_loss(call: Call) -> Response:
-    """A member lost its store, and says so itself: it has no vote from here on, and may begin its log anew.
+    """Demote the calling member, which has lost its database, so that it can resynchronize.
 
-    404 tells one that was removed that nobody waits for it. Who is only not known here yet asks again."""
+    A removed member gets 404. An unknown caller gets 403 and should retry, since this member may not know it yet.
+    """
     if call.caller.member is None:
         trust, key = call.node.trust, call.caller.peer.fingerprint
         was_member = trust.former_member_of(key) and await call.node.store.barrier() is None
@@ -121,7 +125,7 @@ async def record_loss(call: Call) -> Response:
 
 @route("POST", "/internal/cluster/drop", body=Drop)
 async def drop_member(call: Call) -> Response:
-    """Forgets a join that has failed; only the joining member itself and other members may ask."""
+    """Abort a failed join. Only cluster members, including the joining one, may call this."""
     body = await call.json(Drop)
     if call.caller.member is None:
         raise Forbidden()

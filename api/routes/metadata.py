@@ -1,6 +1,4 @@
-"""/1.0/containers/NAME/metadata: metadata.yaml and the templates of a container (spec/containers.md 11).
-
-Owns the words and codes; the files are `drivers/images/metadata.py`'s. LXD gives them no ETag."""
+"""The /1.0/containers/NAME/metadata endpoints for metadata.yaml and templates. As in LXD, they have no ETag."""
 
 from collections.abc import Callable
 from functools import partial
@@ -28,18 +26,18 @@ _TEMPLATES = f"{_PATH}/templates"
 
 @route("GET", _PATH, extension=_EXTENSION, answer=Metadata)
 async def show_metadata(call: Call) -> Response:
-    """The container's metadata.yaml."""
+    """Get a container's metadata.yaml."""
     here = await find_here(call)
     volume = _volume(call, here)
     text = await trio.to_thread.run_sync(metadata.text_in, volume)
     if text is None:
-        raise NodeError(f"Container {call.arguments['name']} has no metadata.yaml: it was made of no image")
+        raise NodeError(f"Container {call.arguments['name']} has no metadata.yaml: it was not created from an image")
     return sync(await trio.to_thread.run_sync(decode, text))
 
 
 @route("PUT", _PATH, extension=_EXTENSION, body=MetadataPut)
 async def replace_metadata(call: Call) -> Response:
-    """Replaces the container's metadata.yaml."""
+    """Replace a container's metadata.yaml."""
     here = await find_here(call)
     volume = _volume(call, here)
     body = await call.json(MetadataPut)
@@ -48,7 +46,7 @@ async def replace_metadata(call: Call) -> Response:
 
 @route("GET", _TEMPLATES, extension=_EXTENSION, answer=list[str])
 async def read_templates(call: Call) -> Response:
-    """The names of the templates, or with `path` one of them as it is."""
+    """List a container's template files, or with `path`, get the contents of one."""
     here = await find_here(call)
     volume = _volume(call, here)
     name = call.query.get("path", "")
@@ -62,19 +60,22 @@ async def read_templates(call: Call) -> Response:
 
 @route("POST", _TEMPLATES, extension=_EXTENSION)
 async def create_template(call: Call) -> Response:
-    """Makes a template of the raw body. One that exists is refused, unless today's client edits it."""
+    """Create a template file from the request body.
+
+    This fails if the template exists, except for edits by the LXD 5 client.
+    """
     return await _write(call, new=True)
 
 
 @route("PUT", _TEMPLATES, extension=_EXTENSION)
 async def replace_template(call: Call) -> Response:
-    """Makes a template of the raw body, or replaces it."""
+    """Create or replace a template file from the request body."""
     return await _write(call, new=False)
 
 
 @route("DELETE", _TEMPLATES, extension=_EXTENSION)
 async def delete_template(call: Call) -> Response:
-    """Removes a template."""
+    """Delete a container's template file."""
     here = await find_here(call)
     volume = _volume(call, here)
     name = _name(call)
@@ -97,7 +98,7 @@ async def _write(call: Call, *, new: bool) -> Response:
 
 
 def _is_edit(call: Call, text: bytes) -> bool:
-    """Whether a POST is `lxc config template edit` of the 5.0 client, which LXD's servers of its time let replace."""
+    """Return whether a POST comes from `lxc config template edit` in LXD 5, which expects it to overwrite."""
     return bool(text) and call.headers.get("user-agent", "").startswith("LXD 5.")
 
 
@@ -109,7 +110,7 @@ def _name(call: Call) -> str:
 
 
 def _volume(call: Call, here: Expanded) -> Path:
-    """The volume of a container of this member."""
+    """Return the path of a local container's root volume."""
     return call.parts.storage.container_path(here.container.pool, here.name)
 
 

@@ -1,8 +1,7 @@
-"""Containers and volumes between servers: the operations of both sides (spec/migration.md 2 and 7). The routes are
-those of containers, snapshots and volumes.
+"""Source and sink operations for migrating containers and volumes between servers, in pull or push mode.
 
-Owns which side dials and which waits; refuses to know what is sent (`node/containers/migrations/migrations.py`,
-`node/storage/volumes.py`)."""
+The container, snapshot and volume routes call these functions.
+"""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -37,7 +36,7 @@ _PROGRESS = "fs_progress"
 
 
 class Origin(Protocol):
-    """What a sink is told of its source. `secrets`: by name of socket."""
+    """Migration source, as given in the request to the sink. `secrets` maps websocket names to secrets."""
 
     mode: str
     operation: str
@@ -54,8 +53,12 @@ async def send_container(
     container_only: bool = False,
     live: bool = False,
 ) -> Response:
-    """202 with the operation that sends a container, or one of its snapshots: to who connects with its secrets, or to
-    the operation of another server. `live`: with its processes, if the other side wants them."""
+    """Start the operation that sends a container or snapshot to another server, and return its 202 response.
+
+    Args:
+        target: The sink's operation to push to. If None, wait for the sink to connect (pull mode).
+        live: Include the running processes, if the sink asks for them.
+    """
     live = live and (target is None or PROCESSES in target.secrets)
     send = call.parts.containers.migrations.send
 
@@ -70,7 +73,7 @@ async def send_container(
 async def send_volume(
     call: Call, pool: str, name: str, source: volume_copies.Source, target: Target | None
 ) -> Response:
-    """202 with the operation that sends a custom volume of this member."""
+    """Start the operation that sends a local custom volume to another server, and return its 202 response."""
     send = call.parts.storage.migrations.send
 
     async def work(_operation: Operation, sockets: Named, report: Report) -> None:
@@ -97,7 +100,10 @@ async def _send(
 
 
 async def _send_to(call: Call, description: str, resources: Resources, work: Work, target: Target) -> Response:
-    """The answer comes once the other server's sockets are connected; a failure to do so is the request's."""
+    """Start a push migration, and return its response once the sink's websockets are connected.
+
+    A connection failure fails the request itself.
+    """
     connected, failures = trio.Event(), list[Exception]()
 
     async def dial(operation: Operation) -> None:
@@ -119,19 +125,23 @@ async def _send_to(call: Call, description: str, resources: Resources, work: Wor
 
 
 async def receive_container(call: Call, source: Source, wanted: rules.Wanted) -> Response:
-    """202 with the operation that makes a container of what another server or member sends; the container is there by
-    then."""
+    """Start the operation that creates a container from a migration, and return its 202 response.
+
+    In push mode, the container's record is created before the response is sent.
+    """
     if not wanted.architecture:
         raise Invalid("Architecture isn't supported: ")
-    # The secrets come from the other server. It could run as root here with processes that nobody has asked it for.
+    # Accept a checkpoint only if the client asked for one. The secrets come from the source, which could otherwise gain
+    # root here.
     stored = source.live
     live = stored and (source.mode == "push" or PROCESSES in source.secrets)
     if live:
         migrations.require_criu("destination")
-    if source.type != "copy":  # Members have the same pools.
+    if source.type != "copy":  # Cluster members have the same pools.
         wanted = migrations.placed(call.node.store.view(), wanted)
     own = call.parts.containers
-    rules.reserve(Draft(call.node.log.state), new_id(), wanted, own.host, "")  # For its refusals, which LXD answers.
+    # Dry run: LXD reports these errors in the response.
+    rules.reserve(Draft(call.node.log.state), new_id(), wanted, own.host, "")
     receive, author = own.migrations.receive, call.caller.author
     reserved = trio.Event()
 
@@ -145,19 +155,22 @@ async def receive_container(call: Call, source: Source, wanted: rules.Wanted) ->
     if source.type == "copy":
         return _pull(call, "Creating container", resources, work, await _from_member(call, source, wanted.name))
     answered = _receive(call, "Creating container", resources, work, source, LIVE_NAMES if live else NAMES)
-    if source.mode == "push":  # Who pulls has dialled first, which may fail.
+    if source.mode == "push":  # In pull mode the sink connects first, which may fail.
         await reserved.wait()
     return answered
 
 
 async def _from_member(call: Call, source: Source, name: str) -> Dial:
-    """Has the member that holds what is to be copied send it, without processes: what is copied goes on. It is known by
-    its own key: a removed member has that of the cluster."""
+    """Ask the member that has a copy's source to send it, and return a function that connects to that operation.
+
+    The copy is never live, because the source keeps running. The member is authenticated by its own key, because
+    removed members also have the cluster key.
+    """
     view = call.node.store.view()
     container, is_snapshot, snapshot = source.source.partition("/")
     member = find_member(view, rules.owner(view, container))
     if member is None:
-        raise NodeError(f"Container '{container}' is on no member of this cluster")
+        raise NodeError(f"Container '{container}' is not on any member of this cluster")
     path = rules.url(container) + (f"/snapshots/{quote(snapshot)}" if is_snapshot else "")
     body = {
         "name": name,
@@ -173,7 +186,7 @@ async def _from_member(call: Call, source: Source, name: str) -> Dial:
 
 
 def receive_volume(call: Call, source: Origin, target: volume_copies.Target) -> Response:
-    """202 with the operation that makes a custom volume of what another server sends."""
+    """Start the operation that creates a custom volume from a migration, and return its 202 response."""
     receive = call.parts.storage.migrations.receive
 
     async def work(_operation: Operation, sockets: Named, report: Report) -> None:
@@ -186,11 +199,11 @@ def receive_volume(call: Call, source: Origin, target: volume_copies.Target) -> 
 def _receive(
     call: Call, description: str, resources: Resources, work: Work, source: Origin, names: Sequence[str] = NAMES
 ) -> Response:
-    """The sink waits to be connected (push), or connects to the source's operation (pull)."""
+    """Start a migration sink that waits for the source to connect (push) or connects to it (pull)."""
     if source.mode == "push":
         return answer(_wait(call, description, resources, work, names))
     _check_secrets(source.secrets)
-    # The other server names them, and each socket can keep a message.
+    # Ignore unknown names: the source chooses them, and each websocket can buffer a message.
     secrets = {name: secret for name, secret in source.secrets.items() if name in LIVE_NAMES}
     dial = partial(dialled, source.operation, secrets, source.certificate)
     return _pull(call, description, resources, work, dial)
@@ -213,7 +226,7 @@ def _check_secrets(secrets: Iterable[str]) -> None:
 def _wait(
     call: Call, description: str, resources: Resources, work: Work, names: Sequence[str], cancel: bool = False
 ) -> Operation:
-    """The operation of a side that is connected to: it shows the secrets of its sockets."""
+    """Start a migration operation that waits for the peer to connect, publishing its websocket secrets."""
     sockets = Sockets(names)
 
     async def run(operation: Operation) -> None:

@@ -1,5 +1,4 @@
-"""/internal/containers/ID, /internal/volumes/ID: what members ask of each other while a container or a volume moves.
-Only members may ask."""
+"""Internal endpoints that cluster members use to move containers and volumes. Only members may call them."""
 
 import re
 
@@ -14,7 +13,7 @@ from lxdnode.node.errors import Forbidden, Invalid
 
 @route("POST", "/internal/containers/<id>/receive", long=True, body=Handover)
 async def receive_container(call: Call) -> Response:
-    """Fetches a container from the asking member and takes it over; answers when that is done."""
+    """Fetch a container from the calling member and take ownership of it. Responds when the move is done."""
     if call.caller.member is None:
         raise Forbidden()
     await call.parts.containers.moves.receive(call.arguments["id"], await call.json(Handover))
@@ -23,7 +22,7 @@ async def receive_container(call: Call) -> Response:
 
 @route("GET", "/internal/containers/<id>/volume")
 async def send_volume(call: Call) -> Response:
-    """The volume of a container that moves away, or of its snapshot `snapshot`, as a stream."""
+    """Stream the volume of a container that is being moved, or that of its snapshot `snapshot`."""
     if call.caller.member is None:
         raise Forbidden()
     return raw(call.parts.containers.moves.volume(call.arguments["id"], call.query.get("snapshot", "")))
@@ -31,8 +30,7 @@ async def send_volume(call: Call) -> Response:
 
 @route("GET", "/internal/containers/<id>/files", websocket=True)
 async def send_files(call: Call) -> None:
-    """The volume of a container that runs while it moves away, by rsync, which sends what differs. `last=1`: it stands
-    still now."""
+    """Send a running container's volume by rsync during a live move. `last=1` marks the final pass, once it is frozen."""
     if call.caller.member is None:
         raise Forbidden()
     await call.socket.accept()
@@ -41,21 +39,23 @@ async def send_files(call: Call) -> None:
 
 @route("GET", "/internal/containers/<id>/volumes")
 async def send_volumes(call: Call) -> Response:
-    """The volumes of a container that moves away and of its snapshots in one stream, from a pool on btrfs or ZFS.
-    `move` names this move, `last` the one of which the asking member has kept what was sent. `nested=1`: it
-    takes subvolumes of btrfs in these volumes."""
+    """Stream the volumes of a moving container and its snapshots from a btrfs or ZFS pool.
+
+    `move` identifies this move, and `last` an earlier one whose data the caller has cached. `nested=1` means that the
+    caller accepts nested btrfs subvolumes.
+    """
     if call.caller.member is None:
         raise Forbidden()
     move, last = call.query.get("move", ""), call.query.get("last", "")
     if not re.fullmatch("[0-9a-f]{0,64}", move + last):
-        raise Invalid("move and last are words of 32 hexadecimal digits")
+        raise Invalid("move and last must each be 32 hexadecimal digits")
     nested = call.query.get("nested") == "1"
     return raw(call.parts.containers.moves.volumes(call.arguments["id"], move, last, nested))
 
 
 @route("POST", "/internal/volumes/<id>/release", long=True)
 async def release_volume(call: Call) -> Response:
-    """Takes a volume that all members see out of use here, so that the asking one can have it."""
+    """Release a volume on shared storage from this member, so that the calling member can use it."""
     if call.caller.member is None:
         raise Forbidden()
     await call.parts.storage.shared.give_up(call.arguments["id"])

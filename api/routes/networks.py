@@ -1,4 +1,4 @@
-"""/1.0/networks (spec/rest.md 7, spec/networks.md)."""
+"""The /1.0/networks endpoints (API extension `network`)."""
 
 from urllib.parse import quote
 
@@ -32,7 +32,7 @@ from lxdnode.node.store.documents import Draft, View
 
 @route("GET", "/1.0/networks", extension="network", answer=list[Network])
 async def list_networks(call: Call) -> Response:
-    """The managed ones by name, then every other interface of the answering host; URLs, or objects with recursion."""
+    """List the managed networks by name, then this host's other interfaces, as URLs or, with `recursion`, objects."""
     view = await call.view()
     managed = {record.name: record for _id, record in view.all(NETWORKS) if record.phase != "deleting"}
     found = await call.parts.networks.interfaces.read()
@@ -48,7 +48,7 @@ async def list_networks(call: Call) -> Response:
 
 @route("POST", "/1.0/networks", extension="network", target=True, body=NetworksPost, once=True)
 async def create_network(call: Call) -> Response:
-    """Makes a network on every member, or with `target` names a member for one that is made later."""
+    """Create a network on all members, or with `target`, define it as pending on one member."""
     body = await call.json(NetworksPost)
     rules.check_new(body.name, body.type, body.config)
     node, view = call.node, call.node.store.view()
@@ -67,7 +67,7 @@ async def create_network(call: Call) -> Response:
 
 @route("GET", "/1.0/networks/<name>", extension="network", target=True, answer=Network)
 async def show_network(call: Call) -> Response:
-    """One network, with its ETag, or an interface of the answering host."""
+    """Get a managed network or an unmanaged interface of this host, with its ETag."""
     view, name = await call.view(), call.arguments["name"]
     used = users.containers(view, name)
     if rules.find_id(view, name) is not None:
@@ -80,19 +80,19 @@ async def show_network(call: Call) -> Response:
 
 @route("PUT", "/1.0/networks/<name>", extension="network", target=True, body=NetworkPut, once=True)
 async def replace_network(call: Call) -> Response:
-    """Replaces description and config; an absent one becomes empty."""
+    """Replace a network's description and config. Omitted fields become empty."""
     return await _change(call, merges=False)
 
 
 @route("PATCH", "/1.0/networks/<name>", extension="network", target=True, body=NetworkPut, once=True)
 async def patch_network(call: Call) -> Response:
-    """Lays config over by key; what is absent stays."""
+    """Update a network, merging config by key. Omitted fields are unchanged."""
     return await _change(call, merges=True)
 
 
 @route("POST", "/1.0/networks/<name>", extension="network", body=NetworkPost)
 async def rename_network(call: Call) -> Response:
-    """Gives a network another name, where there is one member."""
+    """Rename a network. This is possible only on a server with a single member."""
     body = await call.json(NetworkPost)
     await call.parts.networks.rename(call.arguments["name"], body.name, call.caller.author)
     return created(_url(body.name))
@@ -100,7 +100,7 @@ async def rename_network(call: Call) -> Response:
 
 @route("DELETE", "/1.0/networks/<name>", extension="network", once=True)
 async def delete_network(call: Call) -> Response:
-    """Deletes a network that no container uses, on every member."""
+    """Delete an unused network from all members."""
     id = await call.transact(lambda draft: rules.remove(draft, call.arguments["name"]))
     await call.parts.networks.await_removed(id)
     return empty()
@@ -108,14 +108,14 @@ async def delete_network(call: Call) -> Response:
 
 @route("GET", "/1.0/networks/<name>/leases", extension="network_leases", answer=list[Lease])
 async def list_leases(call: Call) -> Response:
-    """The static leases of all members, and the dynamic ones of the answering one."""
+    """List a network's DHCP leases: the static ones of all members and the dynamic ones of this member."""
     await call.view()
     return sync(call.parts.networks.leases(call.arguments["name"]))
 
 
 @route("GET", "/1.0/networks/<name>/state", extension="network_state", target=True, answer=NetworkState)
 async def show_state(call: Call) -> Response:
-    """Addresses and counters of an interface of a member's host, managed or not."""
+    """Get the addresses and counters of a managed or unmanaged network interface on a member."""
     if (target := call.other_target(await call.view())) is not None:
         return forward(call, target)
     name = call.arguments["name"]
@@ -127,7 +127,7 @@ async def show_state(call: Call) -> Response:
 
 
 def _defined_on(call: Call, view: View) -> int | None:
-    """The member that a definition names; an unknown one is LXD's 404 here, not its 500."""
+    """Return the member ID given by `?target`, or None. As in LXD, an unknown member is a 404 here, not a 500."""
     try:
         return call.target(view)
     except NodeError:

@@ -1,4 +1,4 @@
-"""/1.0/operations: of all members, through any member (spec/rest.md 10)."""
+"""The /1.0/operations endpoints. Any member serves them for the whole cluster."""
 
 import re
 from typing import Any
@@ -21,7 +21,7 @@ _ROLLBACK_WAIT = 10.0
 
 @route("GET", "/1.0/operations")
 async def list_operations(call: Call) -> Response:
-    """URLs by status word, or objects with recursion; of all members that can be reached."""
+    """List the operations of all reachable members, grouped by status, as URLs or, with `recursion`, as objects."""
     found = [one.render() for one in call.node.operations.all()]
     if call.caller.member is None:
         found += await call.parts.feeds.operations()
@@ -34,13 +34,13 @@ async def list_operations(call: Call) -> Response:
 
 @route("GET", "/1.0/operations/<id>")
 async def show_operation(call: Call) -> Response:
-    """One operation, also after its end for as long as its result is kept."""
+    """Get an operation. A finished operation remains available until its result is evicted."""
     return _elsewhere(call) or sync(call.node.operations.get(call.arguments["id"]).render())
 
 
 @route("DELETE", "/1.0/operations/<id>", long=True)
 async def cancel_operation(call: Call) -> Response:
-    """Interrupts the work, or withdraws a token."""
+    """Cancel a running operation, or revoke a token."""
     if elsewhere := _elsewhere(call):
         return elsewhere
     operation = call.node.operations.get(call.arguments["id"])
@@ -53,14 +53,14 @@ async def cancel_operation(call: Call) -> Response:
 
 
 def _has_secret(call: Call) -> bool:
-    """Whether a stranger has the secret of an operation of this member: one that sends an image waits for its end."""
+    """Return whether a request has a local operation's secret, as a server that waits for its image push does."""
     found = [one for one in call.node.operations.all() if one.id == call.arguments["id"]]
     return any(one.has_secret(call.query.get("secret", "")) for one in found)
 
 
 @route("GET", "/1.0/operations/<id>/wait", long=True, invited=_has_secret)
 async def wait_for_operation(call: Call) -> Response:
-    """The operation when it is final, or after `timeout` seconds as it is then: 200 whatever its state."""
+    """Wait for an operation to finish, or for `timeout` seconds, and return it with status 200 in either case."""
     if elsewhere := _elsewhere(call):
         return elsewhere
     operation = call.node.operations.get(call.arguments["id"])
@@ -70,8 +70,7 @@ async def wait_for_operation(call: Call) -> Response:
 
 @route("GET", "/1.0/operations/<id>/websocket", websocket=True, guest=True)
 async def connect_operation(call: Call) -> None:
-    """A socket of an operation: the secret is the right (spec/security.md 3). Of other members' operations the
-    connection is handed over before it comes here (`api/forward.py`)."""
+    """Connect to one of an operation's websockets. The `secret` parameter authorizes the client."""
     secret = call.query.get("secret", "")
     try:
         operation = call.node.operations.get(call.arguments["id"])
@@ -83,7 +82,7 @@ async def connect_operation(call: Call) -> None:
         raise NodeError("Only running operations can be connected")
     name = operation.sockets.check(secret)
     operation.sockets.count(name)
-    if operation.caller:  # Who has lent the secret.
+    if operation.caller:  # The secret is valid only while the operation's creator is trusted.
         if not call.node.trust.lasts(operation.caller):
             raise Forbidden
         call.socket.need(operation.caller)
@@ -92,10 +91,13 @@ async def connect_operation(call: Call) -> None:
 
 
 def _elsewhere(call: Call) -> Response | None:
-    """The answer for an operation that is not this daemon's, or None. One whose member has gone has failed."""
+    """Return the response for an operation that this daemon process does not own, or None if it does.
+
+    The request is forwarded, unless the owner has restarted or been removed; the operation is then reported as failed.
+    """
     id = call.arguments["id"]
     if call.node.operations.is_over(id):
-        return _lost(call, "the daemon was started anew")
+        return _lost(call, "the daemon was restarted")
     number = call.node.operations.owner(id)
     if number is None:
         return None
@@ -103,7 +105,7 @@ def _elsewhere(call: Call) -> Response | None:
     if owner is None or parsed is None:
         raise NotFound
     if owner.phase == "removed" or owner.incarnation > parsed[1]:
-        return _lost(call, f"member {owner.name} went away")
+        return _lost(call, f"member {owner.name} restarted or went offline")
     return forward(call, number)
 
 
@@ -114,7 +116,7 @@ def _lost(call: Call, words: str) -> Response:
 
 
 def _timeout(text: str) -> float | None:
-    """Seconds to wait; None for without limit. Not a number: 500, as LXD has it."""
+    """Parse a wait timeout in seconds, returning None for no limit. As in LXD, a non-number gives a 500."""
     if text and not _NUMBER.fullmatch(text):
         raise NodeError(f"Invalid timeout '{text}': it must be a number of seconds")
     seconds = int(text or -1)

@@ -1,4 +1,4 @@
-"""/1.0/profiles (spec/rest.md 8)."""
+"""The /1.0/profiles endpoints."""
 
 from collections.abc import Callable
 from functools import partial
@@ -21,12 +21,12 @@ from lxdnode.node.store.documents import Draft, View
 
 Fields = tuple[str, dict[str, str], dict[str, dict[str, str]]]
 Content = Callable[[Record, ProfilePut], Fields]
-"""From a profile and a request: the new (description, config, devices)."""
+"""Function that computes a profile's new (description, config, devices) from its record and a request."""
 
 
 @route("GET", "/1.0/profiles", answer=list[Profile])
 async def list_profiles(call: Call) -> Response:
-    """URLs, or objects with recursion; sorted by name."""
+    """List the profiles sorted by name, as URLs or, with `recursion`, as objects."""
     view = await call.view()
     found = sorted(view.all(PROFILES), key=lambda item: item[1].name)
     if call.recursion:
@@ -36,7 +36,7 @@ async def list_profiles(call: Call) -> Response:
 
 @route("POST", "/1.0/profiles", body=ProfilesPost, once=True)
 async def create_profile(call: Call) -> Response:
-    """Makes a profile."""
+    """Create a profile."""
     body = await call.json(ProfilesPost)
     record = Record(name=body.name, description=body.description, config=body.config, devices=body.devices)
     await call.transact(lambda draft: rules.create(draft, record))
@@ -45,7 +45,7 @@ async def create_profile(call: Call) -> Response:
 
 @route("GET", "/1.0/profiles/<name>", answer=Profile)
 async def show_profile(call: Call) -> Response:
-    """One profile, with its ETag."""
+    """Get a profile and its ETag."""
     view = await call.view()
     id, record = view.named(PROFILES, call.arguments["name"])
     return sync(_render(view, id, record), etag=_etag(record))
@@ -53,19 +53,19 @@ async def show_profile(call: Call) -> Response:
 
 @route("PUT", "/1.0/profiles/<name>", body=ProfilePut, once=True)
 async def replace_profile(call: Call) -> Response:
-    """Replaces description, config and devices; an absent one becomes empty."""
+    """Replace a profile's description, config and devices. Omitted fields become empty."""
     return await _change(call, lambda record, body: (body.description or "", body.config or {}, body.devices or {}))
 
 
 @route("PATCH", "/1.0/profiles/<name>", extension="patch", body=ProfilePut, once=True)
 async def patch_profile(call: Call) -> Response:
-    """Lays config over by key and devices by name; what is absent stays."""
+    """Update a profile, merging config by key and devices by name. Omitted fields are unchanged."""
     return await _change(call, _merged)
 
 
 @route("POST", "/1.0/profiles/<name>", body=ProfilePost, once=True)
 async def rename_profile(call: Call) -> Response:
-    """Gives the profile another name."""
+    """Rename a profile."""
     body = await call.json(ProfilePost)
     await call.transact(lambda draft: rules.rename(draft, call.arguments["name"], body.name))
     return created(_url(body.name))
@@ -73,7 +73,7 @@ async def rename_profile(call: Call) -> Response:
 
 @route("DELETE", "/1.0/profiles/<name>", once=True)
 async def delete_profile(call: Call) -> Response:
-    """Deletes a profile that nobody uses."""
+    """Delete a profile that no container uses."""
     await call.transact(lambda draft: rules.remove(draft, call.arguments["name"]))
     return empty()
 
@@ -84,7 +84,7 @@ def _merged(record: Record, body: ProfilePut) -> Fields:
 
 
 async def _change(call: Call, content: Content) -> Response:
-    """Writes what `content(record, body)` gives: (description, config, devices)."""
+    """Update a profile with the fields computed by `content`, and apply it to the containers that use it."""
     name = call.arguments["name"]
     call.match_early(_etag(_find(await call.view(), name)))
     body = await call.json(ProfilePut)
@@ -108,8 +108,11 @@ async def _change(call: Call, content: Content) -> Response:
 
 
 def _find(view: View, name: str) -> Record:
-    """The profile, which must exist. LXD 3.3 answers 500 when it does not, later ones 404: clients that look at the
-    code get the one that is right."""
+    """Return the named profile's record.
+
+    Raises:
+        NotFound: There is no such profile. LXD 3.3 returned 500 for this; later versions return 404.
+    """
     try:
         _id, record = view.named(PROFILES, name)
     except NotFound:

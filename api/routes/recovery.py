@@ -1,4 +1,4 @@
-"""/internal/cluster: recovery without a majority, backups and restores, for the lxd-node command."""
+"""Internal endpoints for cluster recovery, database backup and restore, used by the `lxd-node` command."""
 
 from collections.abc import AsyncIterator
 
@@ -11,13 +11,15 @@ from lxdnode.api.route import route
 from lxdnode.node.cluster.recovery import Recovery
 
 BACKUP_LIMIT = 1 << 30
-"""Bytes of a backup that is restored: documents only, files of images and containers are never in it."""
+"""Maximum size in bytes of a database backup to restore. It never contains image or container data."""
 
 
 @route("GET", "/internal/cluster/standing", guest=True)
 async def show_standing(call: Call) -> Response:
-    """How far this member's log reaches: survivors compare themselves by it. Who is no member here gets 403, or 404
-    when that may be because this server was away when it joined."""
+    """Get this member's Raft log position, which surviving members compare during a recovery.
+
+    An untrusted caller gets 403, or 404 if it may have joined while this member was offline.
+    """
     if not call.caller.trusted:
         _recovery(call).refuse(call.caller.peer.fingerprint)
     return sync(_recovery(call).standing())
@@ -25,7 +27,7 @@ async def show_standing(call: Call) -> Response:
 
 @route("GET", "/internal/cluster/recover")
 async def show_losses(call: Call) -> Response:
-    """What a recovery by this member gives up; with `?without=MEMBER`, what the removal of that one does."""
+    """List the objects that a recovery on this member would drop, or with `?without=MEMBER`, that member's removal."""
     if removed := call.query.get("without"):
         await call.view()
         return sync(_recovery(call).held(removed))
@@ -34,13 +36,13 @@ async def show_losses(call: Call) -> Response:
 
 @route("POST", "/internal/cluster/recover")
 async def recover(call: Call) -> Response:
-    """Makes this survivor writable in a new epoch; refused with 412 when another survivor holds more."""
+    """Make this member writable in a new epoch. Fails with 412 if another surviving member has a more recent log."""
     return sync(await _recovery(call).recover())
 
 
 @route("GET", "/internal/cluster/backup")
 async def back_up(call: Call) -> Response:
-    """All documents as one verified file, while everything runs."""
+    """Download an online backup of the cluster database as one checksummed file."""
     await call.view()
     frames = _recovery(call).back_up()
 
@@ -54,8 +56,7 @@ async def back_up(call: Call) -> Response:
 
 @route("POST", "/internal/cluster/restore")
 async def restore(call: Call) -> Response:
-    """Makes the documents of a backup those of this member, in a new epoch; with `?dry_run=1` only says what would be
-    given up."""
+    """Restore the cluster database from a backup, in a new epoch. `?dry_run=1` only lists what would be dropped."""
     data = await call.body(BACKUP_LIMIT)
     if call.query.get("dry_run"):
         return sync(await trio.to_thread.run_sync(_recovery(call).losses, data))

@@ -1,4 +1,4 @@
-"""/ and /1.0: what this server is, and its configuration (spec/rest.md 2)."""
+"""The /, /1.0 and /1.0/resources endpoints: server information and configuration."""
 
 from typing import Any
 
@@ -21,14 +21,14 @@ from lxdnode.node.store.documents import View
 
 @route("ANY", "/", guest=True)
 async def list_versions(call: Call) -> Response:
-    """The versions of the API."""
+    """List the supported API versions."""
     return sync(["/1.0"])
 
 
 @route("GET", "/1.0", guest=True, hot=True, target=True)
 def show_server(call: Call) -> Response:
-    """What this server is and can do; its configuration and environment for trusted callers only."""
-    # LXD has renamed the method together with the key.
+    """Get the server's API information. Trusted clients also get its configuration and environment."""
+    # LXD renamed the authentication method along with its configuration key.
     names = {"candid": call.node.logins.server, "macaroons": call.node.settings.get("core.macaroon.endpoint")}
     shown = {
         "api_extensions": ADVERTISED,
@@ -62,19 +62,19 @@ def _environment(call: Call) -> dict[str, Any]:
 
 @route("PUT", "/1.0", target=True, body=ServerPut, once=True)
 async def replace_configuration(call: Call) -> Response:
-    """Replaces the configuration; a key that is absent goes back to its default."""
+    """Replace the server configuration. Omitted keys are reset to their defaults."""
     return await _change(call, replace=True)
 
 
 @route("PATCH", "/1.0", extension="patch", target=True, body=ServerPut, once=True)
 async def patch_configuration(call: Call) -> Response:
-    """Changes the given keys."""
+    """Update the given keys of the server configuration."""
     return await _change(call, replace=False)
 
 
 @route("GET", "/1.0/resources", extension="resources", target=True, answer=ServerResources)
 async def show_resources(call: Call) -> Response:
-    """The processors and the memory of a member."""
+    """Get a member's CPU and memory resources."""
     if (target := call.other_target(await call.view())) is not None:
         return forward(call, target)
     chips = [

@@ -1,4 +1,7 @@
-"""/1.0/containers/NAME/snapshots (spec/rest.md 5): read on any member, changed on the one that holds the container."""
+"""The /1.0/containers/NAME/snapshots endpoints.
+
+Any member can read snapshots. Changes to their data are forwarded to the member that has the container.
+"""
 
 from urllib.parse import quote
 
@@ -24,7 +27,7 @@ _PATH = "/1.0/containers/<name>/snapshots"
 
 @route("GET", _PATH, answer=list[Snapshot])
 async def list_snapshots(call: Call) -> Response:
-    """URLs, or objects with recursion, oldest first."""
+    """List a container's snapshots, oldest first, as URLs or, with `recursion`, as objects."""
     view, name = await call.view(), call.arguments["name"]
     id = rules.find(view, name)
     found = snapshot_rules.all_of(view, id)
@@ -35,7 +38,7 @@ async def list_snapshots(call: Call) -> Response:
 
 @route("POST", _PATH, body=SnapshotsPost)
 async def create_snapshot(call: Call) -> Response:
-    """Makes a snapshot of a container, running or not."""
+    """Create a snapshot of a running or stopped container."""
     here = await find_here(call)
     body = await call.json(SnapshotsPost)
     if body.name:
@@ -53,7 +56,7 @@ async def create_snapshot(call: Call) -> Response:
 
 @route("GET", f"{_PATH}/<snapshot>", answer=Snapshot)
 async def read_snapshot(call: Call) -> Response:
-    """One snapshot, with its ETag."""
+    """Get a container snapshot and its ETag."""
     view = await call.view()
     id = rules.find(view, call.arguments["name"])
     _, snapshot = snapshot_rules.find(view, id, call.arguments["snapshot"])
@@ -62,7 +65,7 @@ async def read_snapshot(call: Call) -> Response:
 
 @route("PUT", f"{_PATH}/<snapshot>", extension="snapshot_expiry", body=SnapshotPut)
 async def replace_snapshot(call: Call) -> Response:
-    """Set a snapshot's expiry date. Without one, it never expires."""
+    """Set a snapshot's expiry date. Without a date, the snapshot never expires."""
     return await _set_expiry(call, keep_if_absent=False)
 
 
@@ -73,7 +76,7 @@ async def patch_snapshot(call: Call) -> Response:
 
 
 async def _set_expiry(call: Call, *, keep_if_absent: bool) -> Response:
-    """Commit the change on this member, whichever holds the container. LXD's clients expect an operation for it."""
+    """Commit a snapshot's expiry date without forwarding, and return an empty operation, as LXD's clients expect."""
     body, name = await call.json(SnapshotPut), call.arguments["name"]
 
     def change(draft: Draft) -> None:
@@ -92,7 +95,7 @@ async def _set_expiry(call: Call, *, keep_if_absent: bool) -> Response:
 
 @route("POST", f"{_PATH}/<snapshot>", body=SnapshotPost)
 async def rename_snapshot(call: Call) -> Response:
-    """Gives a snapshot another name."""
+    """Rename a container snapshot, or migrate it to another server."""
     here = await find_here(call)
     view, old = call.node.store.view(), call.arguments["snapshot"]
     snapshot_rules.find(view, here.id, old)
@@ -117,7 +120,7 @@ def _check_migration(container: str, body: SnapshotPost) -> None:
 
 @route("DELETE", f"{_PATH}/<snapshot>")
 async def delete_snapshot(call: Call) -> Response:
-    """Removes a snapshot."""
+    """Delete a container snapshot."""
     here = await find_here(call)
     name = call.arguments["snapshot"]
     snapshot_rules.find(call.node.store.view(), here.id, name)

@@ -1,4 +1,4 @@
-"""/1.0/storage-pools (spec/rest.md 9, spec/storage.md). The volumes of a pool: `volumes.py`."""
+"""The /1.0/storage-pools endpoints (API extension `storage`), except for volumes."""
 
 from urllib.parse import quote
 
@@ -19,7 +19,7 @@ from lxdnode.node.store.documents import Draft, View
 
 @route("GET", "/1.0/storage-pools", extension="storage", answer=list[Pool])
 async def list_pools(call: Call) -> Response:
-    """URLs, or objects with recursion; sorted by name."""
+    """List the storage pools sorted by name, as URLs or, with `recursion`, as objects."""
     view = await call.view()
     found = sorted(
         ((id, record) for id, record in view.all(POOLS) if record.phase != "deleting"), key=lambda item: item[1].name
@@ -31,7 +31,7 @@ async def list_pools(call: Call) -> Response:
 
 @route("POST", "/1.0/storage-pools", extension="storage", target=True, body=PoolsPost, once=True)
 async def create_pool(call: Call) -> Response:
-    """Makes a pool on every member, or with `target` names a member for one that is made later."""
+    """Create a storage pool on all members, or with `target`, define it as pending on one member."""
     body = await call.json(PoolsPost)
     node, view = call.node, call.node.store.view()
     record = rules.with_defaults(
@@ -49,7 +49,7 @@ async def create_pool(call: Call) -> Response:
 
 @route("GET", "/1.0/storage-pools/<name>", extension="storage", target=True, answer=Pool)
 async def show_pool(call: Call) -> Response:
-    """One pool, with its ETag; the keys that each member has for itself only with `target`."""
+    """Get a storage pool and its ETag. Member-specific keys are included only with `target`."""
     view = await call.view()
     id, record = view.named(POOLS, call.arguments["name"])
     target = call.target(view)
@@ -58,26 +58,29 @@ async def show_pool(call: Call) -> Response:
 
 @route("PUT", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut, once=True)
 async def replace_pool(call: Call) -> Response:
-    """Replaces description and config; an absent one becomes empty. With `target`: the keys of that member."""
+    """Replace a storage pool's description and config, or with `target`, that member's keys.
+
+    Omitted fields become empty.
+    """
     return await _change(call, merges=False)
 
 
 @route("PATCH", "/1.0/storage-pools/<name>", extension="storage", target=True, body=PoolPut, once=True)
 async def patch_pool(call: Call) -> Response:
-    """Lays config over by key; what is absent stays."""
+    """Update a storage pool, merging config by key. Omitted fields are unchanged."""
     return await _change(call, merges=True)
 
 
 @route("DELETE", "/1.0/storage-pools/<name>", extension="storage", once=True)
 async def delete_pool(call: Call) -> Response:
-    """Deletes a pool that nobody uses, on every member."""
+    """Delete an unused storage pool from all members."""
     name = call.arguments["name"]
 
     def remove(draft: Draft) -> tuple[Record, str]:
         return draft.named(POOLS, name)[1], rules.remove(draft, name)
 
     async def delete() -> None:
-        # It waits, since a repeat would find no record any more of what a shared pool stands on.
+        # Wait for the outcome: a retry would no longer find the record of a shared pool's backing storage.
         record, id = await call.transact(remove, waits=True)
         await call.parts.storage.await_removed(id)
         await call.parts.storage.shared.remove(record)
@@ -90,19 +93,19 @@ async def delete_pool(call: Call) -> Response:
 
 @route("GET", "/1.0/storage-pools/<name>/resources", extension="resources", target=True, answer=Resources)
 async def show_resources(call: Call) -> Response:
-    """How full a member's part of a pool is."""
+    """Get a storage pool's space and inode usage on one member."""
     if (target := call.other_target(await call.view())) is not None:
         return forward(call, target)
     try:
         found = await call.parts.storage.driver(call.arguments["name"]).resources()
     except NotFound as error:
-        # A missing pool is LXD's 500 here, not its 404.
+        # LXD returns 500 rather than 404 for a missing pool here.
         raise NodeError(str(error)) from None
     return sync(Resources(Space(found.total, found.used), Inodes(found.inodes_used, found.inodes_total)))
 
 
 def _defined_on(call: Call, view: View) -> int:
-    """The member that a definition names; an unknown one is LXD's 404 here, not its 500."""
+    """Return the member ID given by `?target`. As in LXD, an unknown member is a 404 here, not a 500."""
     try:
         member = call.target(view)
     except NodeError:
@@ -116,7 +119,7 @@ async def _change(call: Call, *, merges: bool) -> Response:
     view = await call.view()
     id, record = view.named(POOLS, call.arguments["name"])
     if (other := call.other_target(view)) is not None:
-        return forward(call, other)  # A request waits for its own member however long that takes.
+        return forward(call, other)  # Only the handling member is awaited without a timeout.
     target = call.target(view)
 
     def change(draft: Draft) -> bool:
@@ -157,7 +160,7 @@ def _render(call: Call, view: View, id: str, record: Record, target: int | None)
 
 
 def _used_by(view: View, id: str, record: Record, target: int | None) -> list[str]:
-    """The volumes on all members, or on `target` alone, then the profiles with a disk in the pool."""
+    """Return a pool's `used_by` URLs: its volumes on all members or on `target`, then profiles with a disk in it."""
     found = [*volume_rules.root_volumes(view, record.name), *(one for _id, one in volume_rules.all_volumes(view, id))]
     there = [one for one in found if target in (None, one.member)]
     custom = sorted({one.name for one in there if one.kind == "custom"})

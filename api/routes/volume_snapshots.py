@@ -1,4 +1,4 @@
-"""/1.0/storage-pools/POOL/volumes/TYPE/NAME/snapshots, as LXD 5.0 has them."""
+"""The /1.0/storage-pools/POOL/volumes/TYPE/NAME/snapshots endpoints, as in LXD 5.0."""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -28,7 +28,7 @@ _EXTENSION = "storage_api_volume_snapshots"
 
 @route("GET", _ALL, extension=_EXTENSION, target=True, answer=list[VolumeSnapshot])
 async def list_volume_snapshots(call: Call) -> Response:
-    """The snapshots of a volume, the oldest first; URLs, or objects with recursion."""
+    """List a volume's snapshots, oldest first, as URLs or, with `recursion`, as objects."""
     view = await call.view()
     found = {f"{call.arguments['name']}/{one.name}": one for one in _all(call, view)}
     if call.recursion:
@@ -39,7 +39,7 @@ async def list_volume_snapshots(call: Call) -> Response:
 
 @route("POST", _ALL, extension=_EXTENSION, target=True, body=VolumeSnapshotsPost)
 async def create_volume_snapshot(call: Call) -> Response:
-    """Makes a snapshot of a custom volume, as an operation."""
+    """Create a snapshot of a custom volume in a background operation."""
     body, view = await call.json(VolumeSnapshotsPost), await call.view()
     member, id = _custom(call, view)
     if body.name:
@@ -51,7 +51,7 @@ async def create_volume_snapshot(call: Call) -> Response:
 
 @route("GET", _ONE, extension=_EXTENSION, target=True, answer=VolumeSnapshot)
 async def show_volume_snapshot(call: Call) -> Response:
-    """One snapshot, with its ETag."""
+    """Get a volume snapshot and its ETag."""
     view, name = await call.view(), call.arguments["snapshot"]
     for snapshot in _all(call, view):
         if snapshot.name == name:
@@ -61,14 +61,14 @@ async def show_volume_snapshot(call: Call) -> Response:
 
 @route("PUT", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotPut, once=True)
 async def replace_volume_snapshot(call: Call) -> Response:
-    """Replaces description and expiry; an absent one becomes empty."""
+    """Replace a volume snapshot's description and expiry date. Omitted fields are cleared."""
     body = await call.json(VolumeSnapshotPut)
     return await _change(call, VolumeSnapshotPut(body.description or "", body.expires_at or moment(FIRST)))
 
 
 @route("PATCH", _ONE, extension=_EXTENSION, target=True, body=VolumeSnapshotPut, once=True)
 async def patch_volume_snapshot(call: Call) -> Response:
-    """Changes description or expiry; what is absent stays."""
+    """Update a volume snapshot's description or expiry date. Omitted fields are unchanged."""
     return await _change(call, await call.json(VolumeSnapshotPut))
 
 
@@ -84,14 +84,14 @@ async def rename_volume_snapshot(call: Call) -> Response:
         pool, full_name = call.arguments["pool"], f"{call.arguments['name']}/{name}"
         source = call.parts.storage.copies.source(pool, full_name, alone=True)
         return await send_volume(call, pool, full_name, source, body.target)
-    snapshot_rules.rename(Draft(view.state), id, name, body.name)  # For its refusals.
+    snapshot_rules.rename(Draft(view.state), id, name, body.name)  # Dry run, for validation.
     rename = partial(call.parts.storage.volumes.snapshots.rename, id, name, body.name)
     return _operation(call, member, "Renaming", rename)
 
 
 @route("DELETE", _ONE, extension=_EXTENSION, target=True)
 async def delete_volume_snapshot(call: Call) -> Response:
-    """Deletes a snapshot, as an operation."""
+    """Delete a volume snapshot in a background operation."""
     view, name = await call.view(), call.arguments["snapshot"]
     member, id = _custom(call, view)
     snapshot_rules.find(view, id, name)
@@ -113,7 +113,7 @@ async def _change(call: Call, body: VolumeSnapshotPut) -> Response:
 
 
 def _operation(call: Call, member: int, verb: str, work: Callable[[str], Awaitable[None]]) -> Response:
-    """Has a member do `work(author)`."""
+    """Run `work` as an operation if `member` is this member, otherwise forward the request there."""
     if member != call.node.member:
         return forward(call, member)
     author, description = call.caller.author, f"{verb} storage volume snapshot"
@@ -128,12 +128,15 @@ def _operation(call: Call, member: int, verb: str, work: Callable[[str], Awaitab
 
 def _custom(call: Call, view: View) -> tuple[int, str]:
     if (kind := call.arguments["type"]) != "custom":
-        raise Invalid(f'Invalid storage volume type "{kind}": only snapshots of custom volumes are changed here')
+        raise Invalid(
+            f'Invalid storage volume type "{kind}": only snapshots of custom volumes can be changed through this '
+            "endpoint"
+        )
     return locate(call, view)
 
 
 def _all(call: Call, view: View) -> list[Record]:
-    """Those of a container's volume are the container's."""
+    """Return the snapshots of the volume in the request's path. For a container's volume, these are the container's."""
     volume = find(call, view)
     if volume.kind != "container":
         return list(snapshot_rules.all_of(view, locate(call, view)[1]).values())

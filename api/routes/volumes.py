@@ -1,4 +1,4 @@
-"""/1.0/storage-pools/POOL/volumes (spec/rest.md 9.2, spec/storage.md 5)."""
+"""The /1.0/storage-pools/POOL/volumes endpoints (API extension `storage`)."""
 
 from functools import partial
 from urllib.parse import quote
@@ -23,14 +23,14 @@ from lxdnode.node.store.documents import Draft, View
 
 @route("GET", "/1.0/storage-pools/<pool>/volumes", extension="storage", answer=list[Volume])
 async def list_volumes(call: Call) -> Response:
-    """The volumes of all members; URLs, or objects with recursion."""
+    """List a pool's volumes on all members, as URLs or, with `recursion`, as objects."""
     view = await call.view()
     return _list(call, _all(view, *view.named(POOLS, call.arguments["pool"])))
 
 
 @route("GET", "/1.0/storage-pools/<pool>/volumes/<type>", extension="storage", answer=list[Volume])
 async def list_volumes_of_type(call: Call) -> Response:
-    """The volumes of one type on the answering member."""
+    """List a pool's volumes of one type on this member."""
     kind = volume_rules.check_type(call.arguments["type"])
     view = await call.view()
     own = name_of(view, call.node.member)
@@ -41,7 +41,10 @@ async def list_volumes_of_type(call: Call) -> Response:
 @route("POST", "/1.0/storage-pools/<pool>/volumes", extension="storage", target=True, body=VolumesPost)
 @route("POST", "/1.0/storage-pools/<pool>/volumes/<type>", extension="storage", target=True, body=VolumesPost)
 async def create_volume(call: Call) -> Response:
-    """Makes an empty custom volume at once, or a copy as an operation; on the member that `target` names, else here."""
+    """Create a custom volume on the member `target`, or on this member.
+
+    An empty volume is created synchronously. A copy or migration runs as an operation.
+    """
     body = await call.json(VolumesPost)
     view = await call.view()
     pool = call.arguments["pool"]
@@ -92,7 +95,7 @@ def _copy(call: Call, asked: VolumeSource, target: Target) -> Operation:
 
 @route("GET", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, answer=Volume)
 async def show_volume(call: Call) -> Response:
-    """One volume, with its ETag, of the member that `target` names, or of the only one that has it."""
+    """Get a volume and its ETag. `target` is required if several members have a volume with that name."""
     view = await call.view()
     found = find(call, view)
     return sync(_render(view, call.arguments["pool"], found), etag=_etag(found))
@@ -106,7 +109,7 @@ async def show_volume(call: Call) -> Response:
     answer=VolumeState,
 )
 async def show_volume_state(call: Call) -> Response:
-    """What a volume takes of its pool."""
+    """Get a volume's disk usage."""
     found = find(call, await call.view())
     if found.member != call.node.member:
         return forward(call, found.member)
@@ -116,8 +119,10 @@ async def show_volume_state(call: Call) -> Response:
 
 @route("PUT", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, body=VolumePut)
 async def replace_volume(call: Call) -> Response:
-    """Replaces description and config; an absent one becomes empty. With `restore` the volume gets the files of that
-    snapshot first, and keeps both when no config is given."""
+    """Replace a volume's description and config. Omitted fields become empty.
+
+    With `restore`, the volume is first restored from that snapshot, and keeps both fields if no config is given.
+    """
     return await _change(call, merges=False)
 
 
@@ -125,7 +130,7 @@ async def replace_volume(call: Call) -> Response:
     "PATCH", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True, body=VolumePut
 )
 async def patch_volume(call: Call) -> Response:
-    """Lays config over by key; what is absent stays."""
+    """Update a volume, merging config by key. Omitted fields are unchanged."""
     return await _change(call, merges=True)
 
 
@@ -137,7 +142,7 @@ async def patch_volume(call: Call) -> Response:
     body=VolumePost,
 )
 async def rename_volume(call: Call) -> Response:
-    """Gives a custom volume another name; as an operation, moves it into another pool or sends it to another server."""
+    """Rename a custom volume, or start an operation that moves it to another pool or server."""
     body = await call.json(VolumePost)
     if call.arguments["type"] != "custom":
         raise Invalid(f"Renaming storage volumes of type {call.arguments['type']} is not allowed")
@@ -173,7 +178,7 @@ def _move(call: Call, id: str, body: VolumePost) -> Operation:
 
 @route("DELETE", "/1.0/storage-pools/<pool>/volumes/<type>/<path:name>", extension="storage", target=True)
 async def delete_volume(call: Call) -> Response:
-    """Deletes a custom volume that nobody uses, or an unpacked image, which is unpacked again when it is needed."""
+    """Delete an unused custom volume, or an image volume, which is recreated on demand."""
     kind = volume_rules.check_type(call.arguments["type"])
     if kind == "container":
         raise Invalid(f'storage volumes of type "{kind}" cannot be deleted with the storage api')
@@ -190,7 +195,7 @@ async def _change(call: Call, *, merges: bool) -> Response:
     found, body = find(call, view), await call.json(VolumePut)
     if found.kind != "container":
         member, id = locate(call, view)
-        if body.restore:  # A member of an older version has none, and would take this for an empty configuration.
+        if body.restore:  # Check before forwarding: an older member ignores `restore` and would clear the config.
             snapshot_rules.find(view, id, body.restore)
         if member != call.node.member:
             return forward(call, member)
@@ -203,7 +208,7 @@ async def _change(call: Call, *, merges: bool) -> Response:
     pool, content = call.arguments["pool"], partial(_content, call, body, merges)
 
     def change_root(draft: Draft) -> None:
-        old = find(call, draft.peek)  # It reads all containers; the rule expects its own one.
+        old = find(call, draft.peek)  # Use peek, because this scans all containers and only one should cause conflicts.
         volume_rules.replace_root(draft, draft.named(POOLS, pool)[1], old.name, *content(old))
 
     if found.kind == "container":
@@ -214,25 +219,32 @@ async def _change(call: Call, *, merges: bool) -> Response:
 
 
 def _content(call: Call, body: VolumePut, merges: bool, old: Record) -> tuple[str, dict[str, str]]:
-    """(description, config) that a request makes of a volume."""
-    if not body.restore:  # That has changed the ETag itself.
+    """Return a volume's new (description, config) for a PUT or PATCH request, after checking the ETag."""
+    if not body.restore:  # A restore has already changed the ETag.
         call.match(_etag(old))
     description = old.description if merges and body.description is None else body.description or ""
     return description, (old.config if merges else {}) | (body.config or {})
 
 
 async def _restore(call: Call, view: View, snapshot: str) -> Record:
-    """Returns the volume as it is afterwards."""
+    """Restore a custom volume from a snapshot, and return its updated record."""
     if call.arguments["type"] != "custom":
-        raise Invalid('Only custom volumes are restored here: use "lxc restore" for a container')
+        raise Invalid('Only custom volumes can be restored through the storage API: use "lxc restore" for a container')
     id, check_idle = locate(call, view)[1], call.parts.containers.runner.volume_owners.check_idle
     await call.parts.storage.volumes.snapshots.restore(id, snapshot, check_idle, call.caller.author)
     return volume_rules.locate(call.node.store.view(), id)[1]
 
 
 def locate(call: Call, view: View, *, or_snapshot: bool = False) -> tuple[int, str]:
-    """(member, id) of the custom volume or unpacked image in the path; `or_snapshot`: which may name a snapshot of it.
-    NotFound; NodeError when several members have the name."""
+    """Return the (member ID, volume ID) of the custom or image volume in the request's path.
+
+    Args:
+        or_snapshot: Also accept a snapshot name, and return its volume.
+
+    Raises:
+        NotFound: There is no such volume.
+        NodeError: Several members have a volume with that name, and no target was given.
+    """
     pool_id, _pool = view.named(POOLS, call.arguments["pool"])
     kind, name = volume_rules.check_type(call.arguments["type"]), call.arguments["name"]
     name = name.partition("/")[0] if or_snapshot else name
@@ -244,12 +256,16 @@ def locate(call: Call, view: View, *, or_snapshot: bool = False) -> tuple[int, s
     if not holders:
         raise NotFound(f"Volume '{name}' not found")
     if len(holders) > 1:
-        raise NodeError(f"more than one node has a volume named {name}: say which with --target")
+        raise NodeError(f"more than one node has a volume named {name}: select one with --target")
     return next(iter(holders.items()))
 
 
 def find(call: Call, view: View) -> Record:
-    """The volume in the path, which may be a snapshot. NotFound."""
+    """Return the record of the volume or volume snapshot in the request's path.
+
+    Raises:
+        NotFound: There is no such volume.
+    """
     kind, name = volume_rules.check_type(call.arguments["type"]), call.arguments["name"]
     pool_id, pool = view.named(POOLS, call.arguments["pool"])
     if kind != "container":
@@ -263,7 +279,7 @@ def find(call: Call, view: View) -> Record:
 
 
 def _all(view: View, pool_id: str, pool: Pool) -> list[Volume]:
-    """Containers first, then custom ones, then images, each by name and member, with their snapshots."""
+    """Render all of a pool's volumes and their snapshots, sorted by type, name and member."""
     found = list(volume_rules.root_volumes(view, pool.name))
     for id, _volume in volume_rules.all_volumes(view, pool_id):
         found += snapshot_rules.listed(view, pool_id, id)
@@ -287,5 +303,5 @@ def _etag(volume: Record) -> str:
 
 
 def url(pool: str, kind: str, name: str) -> str:
-    """That of a volume, or of a snapshot (`NAME/SNAP`)."""
+    """Return the API URL of a volume, or of a volume snapshot (`NAME/SNAP`)."""
     return f"/1.0/storage-pools/{quote(pool, safe='')}/volumes/{kind}/{quote(name).replace('/', '/snapshots/')}"

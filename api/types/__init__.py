@@ -1,1 +1,1 @@
-"""The bodies of requests and answers, a file per noun."""
+"""Request and response body types of the API, with one module per resource type."""

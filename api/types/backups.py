@@ -1,15 +1,15 @@
-"""Bodies and objects of /1.0/containers/NAME/backups (spec/containers.md 12)."""
+"""Request and response types of /1.0/containers/NAME/backups."""
 
 from datetime import UTC, datetime
 
 import msgspec
 
 NEVER = datetime(1, 1, 1, tzinfo=UTC)
-"""Go's zero time."""
+"""Go's zero time, which means "never"."""
 
 
 class BackupsPost(msgspec.Struct):
-    """POST backups. `name` "": the server makes one up. `expires_at` is how today's client calls `expiry`."""
+    """Request to create a container backup. An empty `name` is generated; `expires_at` is a newer name for `expiry`."""
 
     name: str = ""
     expiry: datetime | None = None
@@ -21,13 +21,13 @@ class BackupsPost(msgspec.Struct):
 
 
 class BackupPost(msgspec.Struct):
-    """Rename."""
+    """Request to rename a container backup."""
 
     name: str = ""
 
 
 class Backup(msgspec.Struct):
-    """A backup; `name` is `CT/BACKUP`."""
+    """A container backup. `name` has the form `CONTAINER/BACKUP`."""
 
     name: str
     creation_date: datetime

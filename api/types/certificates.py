@@ -1,10 +1,10 @@
-"""Bodies of /1.0/certificates (spec/security.md 4)."""
+"""Request and response types of /1.0/certificates."""
 
 import msgspec
 
 
 class CertificatesPost(msgspec.Struct):
-    """`certificate` is base64 of DER; without it the one of the TLS connection is added."""
+    """Request to trust a certificate, given as base64 DER. If it is omitted, the TLS client certificate is added."""
 
     type: str = ""
     name: str = ""
@@ -13,14 +13,14 @@ class CertificatesPost(msgspec.Struct):
 
 
 class CertificatePut(msgspec.Struct):
-    """PUT, and PATCH where a field that is absent stays."""
+    """Request to update a trusted certificate. PATCH leaves omitted fields unchanged."""
 
     name: str | None = None
     type: str | None = None
 
 
 class Certificate(msgspec.Struct):
-    """A trusted certificate; `certificate` is PEM."""
+    """A trusted client certificate. `certificate` is in PEM format."""
 
     name: str
     type: str

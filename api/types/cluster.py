@@ -1,10 +1,10 @@
-"""Bodies of /1.0/cluster (spec/clustering.md 2 and 3), and of the members' own requests below /internal."""
+"""Request and response types of /1.0/cluster."""
 
 import msgspec
 
 
 class MemberConfig(msgspec.Struct):
-    """The value of a key that each member has for itself; `entity` is storage-pool or network."""
+    """A member-specific configuration key and its value. `entity` is storage-pool or network."""
 
     entity: str = ""
     name: str = ""
@@ -14,7 +14,7 @@ class MemberConfig(msgspec.Struct):
 
 
 class ClusterPut(msgspec.Struct):
-    """Bootstrap (no cluster_address), join, or disable (enabled false)."""
+    """Request to bootstrap a cluster (no `cluster_address`), join one, or disable clustering (`enabled` false)."""
 
     server_name: str = ""
     enabled: bool = False
@@ -26,14 +26,14 @@ class ClusterPut(msgspec.Struct):
 
 
 class ClusterCertificatePut(msgspec.Struct):
-    """Another certificate for all servers of the cluster, and its key, both PEM."""
+    """Request to replace the cluster's certificate and key, both in PEM format."""
 
     cluster_certificate: str = ""
     cluster_certificate_key: str = ""
 
 
 class Cluster(msgspec.Struct):
-    """GET /1.0/cluster."""
+    """A server's clustering status, as returned by GET /1.0/cluster."""
 
     server_name: str
     enabled: bool
@@ -41,15 +41,18 @@ class Cluster(msgspec.Struct):
 
 
 class MemberPost(msgspec.Struct):
-    """Rename of a member."""
+    """Request to rename a cluster member."""
 
     server_name: str = ""
 
 
 class ClusterMember(msgspec.Struct):
-    """A member. `database` (LXD 3) and `roles` (LXD 5) say whether it votes. lxd-node's own are `role` (leader, voter,
-    spare), `version` (of lxd-node), `heartbeat_age` (seconds since the leader heard it, null: never) and `clock_skew`
-    (seconds that its clock is ahead of the leader's, null: not known yet)."""
+    """A cluster member. `database` (LXD 3) and `roles` (LXD 5) show whether it is a Raft voter.
+
+    lxd-node adds `role` (leader, voter or spare), `version` (its lxd-node release), `heartbeat_age` (seconds since the
+    leader heard from it, or null if never) and `clock_skew` (seconds its clock is ahead of the leader's, or null if
+    unknown).
+    """
 
     server_name: str
     url: str

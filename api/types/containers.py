@@ -1,4 +1,4 @@
-"""Bodies and objects of /1.0/containers (spec/rest.md 3 and 4)."""
+"""Request and response types of /1.0/containers."""
 
 from datetime import datetime
 from typing import Any
@@ -9,7 +9,7 @@ Devices = dict[str, dict[str, str]]
 
 
 class Source(msgspec.Struct, rename={"base_image": "base-image"}):
-    """Where a new container comes from: `type` image, none, copy or migration, and the fields of that type."""
+    """Source of a new container. `type` is image, none, copy or migration, and determines which fields apply."""
 
     type: str = ""
     mode: str = ""
@@ -30,7 +30,11 @@ class Source(msgspec.Struct, rename={"base_image": "base-image"}):
 
 
 class ContainersPost(msgspec.Struct):
-    """POST /1.0/containers. `profiles` None means the default one. `type`: of instance. `start`: at once."""
+    """Request to create a container.
+
+    Omitting `profiles` selects the default profile. `type` is the instance type, and `start` starts the container once
+    it is created.
+    """
 
     name: str = ""
     architecture: str = ""
@@ -47,7 +51,7 @@ class ContainersPost(msgspec.Struct):
 
 
 class ContainerPut(msgspec.Struct):
-    """PUT replaces, PATCH merges config by key and devices by name and keeps what is absent (None)."""
+    """Request to update a container. PATCH merges config by key and devices by name, and keeps omitted fields."""
 
     architecture: str = ""
     config: dict[str, str] | None = None
@@ -60,7 +64,7 @@ class ContainerPut(msgspec.Struct):
 
 
 class Target(msgspec.Struct):
-    """The operation of another server that waits for what is sent: its URL, certificate (PEM) and secrets by name."""
+    """Target of a push migration: the receiving operation's URL, its server's PEM certificate and websocket secrets."""
 
     certificate: str = ""
     operation: str = ""
@@ -68,8 +72,11 @@ class Target(msgspec.Struct):
 
 
 class ContainerPost(msgspec.Struct):
-    """Rename, or migration. `live` absent means with the state of processes, when there are any. `pool`: the one of
-    this server that it moves to."""
+    """Request to rename, move or migrate a container.
+
+    `live` (the default) includes the state of running processes. `pool` moves it to another storage pool on this
+    server.
+    """
 
     name: str = ""
     migration: bool = False
@@ -81,7 +88,7 @@ class ContainerPost(msgspec.Struct):
 
 
 class StatePut(msgspec.Struct):
-    """A transition. `timeout` in seconds, -1 = without limit."""
+    """Request to change a container's power state. `timeout` is in seconds, and -1 means no limit."""
 
     action: str = ""
     timeout: int = -1
@@ -90,7 +97,7 @@ class StatePut(msgspec.Struct):
 
 
 class ExecPost(msgspec.Struct, rename={"wait_for_websocket": "wait-for-websocket", "record_output": "record-output"}):
-    """A command to run. `cwd` "": the home directory of root, or `/` for others."""
+    """Request to run a command in a container. `cwd` defaults to the home directory for root, and `/` for other users."""
 
     command: list[str] = []
     environment: dict[str, str] = {}
@@ -105,20 +112,20 @@ class ExecPost(msgspec.Struct, rename={"wait_for_websocket": "wait-for-websocket
 
 
 class ConsolePost(msgspec.Struct):
-    """The size of the terminal that wants the console."""
+    """Request to attach to a container's console, with the size of the client's terminal."""
 
     width: int = 0
     height: int = 0
 
 
 class ChangedProfile(msgspec.Struct):
-    """The id of a profile that was changed."""
+    """Internal notification with the ID of a profile that has changed."""
 
     profile: str
 
 
 class Container(msgspec.Struct):
-    """A container as clients see it; `location` is the name of its member."""
+    """A container. `location` is the name of the cluster member that it is on."""
 
     architecture: str
     config: dict[str, str]
@@ -139,7 +146,9 @@ class Container(msgspec.Struct):
 
 
 class SnapshotsPost(msgspec.Struct):
-    """POST snapshots. `name` "": the server makes one up. `expires_at` absent: as `snapshots.expiry` says."""
+    """Request to create a container snapshot. An empty `name` is generated; `expires_at` defaults to
+    `snapshots.expiry`.
+    """
 
     name: str = ""
     stateful: bool = False
@@ -147,13 +156,13 @@ class SnapshotsPost(msgspec.Struct):
 
 
 class SnapshotPut(msgspec.Struct):
-    """PUT or PATCH of a snapshot. Only the expiry date can change; the year 1 means never."""
+    """Request to update a container snapshot. Only the expiry date can change; the year 1 means never."""
 
     expires_at: datetime | None = None
 
 
 class SnapshotPost(msgspec.Struct):
-    """Rename, or migration."""
+    """Request to rename or migrate a container snapshot."""
 
     name: str = ""
     migration: bool = False
@@ -162,7 +171,7 @@ class SnapshotPost(msgspec.Struct):
 
 
 class Snapshot(msgspec.Struct):
-    """A snapshot as clients see it; `name` is `CT/SNAP`."""
+    """A container snapshot. `name` has the form `CONTAINER/SNAPSHOT`."""
 
     architecture: str
     config: dict[str, str]
@@ -179,7 +188,7 @@ class Snapshot(msgspec.Struct):
 
 
 class State(msgspec.Struct):
-    """How a container is now; `disk` and `network` are null when it does not run."""
+    """A container's runtime state and resource usage. `disk` and `network` are null if it is not running."""
 
     status: str
     status_code: int

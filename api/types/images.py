@@ -1,4 +1,4 @@
-"""Bodies of /1.0/images (spec/rest.md 6)."""
+"""Request and response types of /1.0/images."""
 
 from datetime import datetime
 
@@ -6,15 +6,17 @@ import msgspec
 
 
 class AliasName(msgspec.Struct):
-    """An alias as an image shows it, or as a new image gets it."""
+    """Name and description of an alias, as listed in an image or requested for a new one."""
 
     name: str = ""
     description: str = ""
 
 
 class Source(msgspec.Struct):
-    """Where a new image comes from: container, snapshot, image (of another server) or url. Without a type and with
-    `mode` push another server will send it."""
+    """Source of a new image: container, snapshot, image (on another server) or url.
+
+    With no `type` and `mode` set to push, another server will upload the image.
+    """
 
     type: str = ""
     mode: str = ""
@@ -29,7 +31,7 @@ class Source(msgspec.Struct):
 
 
 class ImagesPost(msgspec.Struct):
-    """POST /1.0/images with a JSON body."""
+    """Request to add an image from a source, as the JSON body of POST /1.0/images."""
 
     source: Source = msgspec.field(default_factory=Source)
     filename: str = ""
@@ -41,8 +43,7 @@ class ImagesPost(msgspec.Struct):
 
 
 class ImageExportPost(msgspec.Struct):
-    """POST /1.0/images/FP/export: the server that the image is sent to, its certificate (PEM), and the secret of its
-    token."""
+    """Request to push an image to another server, with that server's URL, PEM certificate and token secret."""
 
     target: str = ""
     certificate: str = ""
@@ -50,7 +51,7 @@ class ImageExportPost(msgspec.Struct):
 
 
 class ImagePut(msgspec.Struct):
-    """PUT replaces all three; PATCH merges properties by key, and keeps what is absent (None)."""
+    """Request to update an image. PATCH merges properties by key and keeps omitted fields."""
 
     auto_update: bool | None = None
     public: bool | None = None
@@ -58,7 +59,7 @@ class ImagePut(msgspec.Struct):
 
 
 class UpdateSource(msgspec.Struct):
-    """Where an image was downloaded from."""
+    """The remote server and alias from which an image was downloaded."""
 
     alias: str
     certificate: str
@@ -67,7 +68,7 @@ class UpdateSource(msgspec.Struct):
 
 
 class Image(msgspec.Struct):
-    """An image; one that was not downloaded has no `update_source`."""
+    """An image. `update_source` is present only if it was downloaded from another server."""
 
     auto_update: bool
     properties: dict[str, str]
@@ -86,7 +87,7 @@ class Image(msgspec.Struct):
 
 
 class AliasesPost(msgspec.Struct):
-    """POST /1.0/images/aliases."""
+    """Request to create an image alias."""
 
     name: str = ""
     target: str = ""
@@ -94,20 +95,20 @@ class AliasesPost(msgspec.Struct):
 
 
 class AliasPut(msgspec.Struct):
-    """PUT replaces both; PATCH keeps what is absent (None)."""
+    """Request to update an image alias. PATCH keeps omitted fields."""
 
     description: str | None = None
     target: str | None = None
 
 
 class AliasPost(msgspec.Struct):
-    """Rename."""
+    """Request to rename an image alias."""
 
     name: str = ""
 
 
 class Alias(msgspec.Struct):
-    """An alias; `target` is a full fingerprint."""
+    """An image alias. `target` is the image's full fingerprint."""
 
     description: str
     target: str

@@ -1,4 +1,4 @@
-"""Bodies and objects of /1.0/containers/NAME/metadata (spec/images.md 1)."""
+"""Request types of /1.0/containers/NAME/metadata."""
 
 import msgspec
 
@@ -6,7 +6,7 @@ from lxdnode.drivers.images import metadata
 
 
 class Template(msgspec.Struct):
-    """When a template of `templates/` is rendered; an absent or null field is empty."""
+    """A template entry in metadata.yaml: which file to render, and when. Omitted or null fields are empty."""
 
     when: list[str] | None = None
     create_only: bool = False
@@ -15,7 +15,7 @@ class Template(msgspec.Struct):
 
 
 class MetadataPut(msgspec.Struct):
-    """PUT replaces the file; an absent or null field is empty."""
+    """Request to replace a container's metadata.yaml. Omitted or null fields are empty."""
 
     architecture: str = ""
     creation_date: int = 0
@@ -24,7 +24,7 @@ class MetadataPut(msgspec.Struct):
     templates: dict[str, Template] | None = None
 
     def document(self) -> metadata.Metadata:
-        """What is written."""
+        """Convert this request to the metadata that is written to metadata.yaml."""
         return metadata.Metadata(
             architecture=self.architecture,
             creation_date=self.creation_date,

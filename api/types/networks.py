@@ -1,10 +1,10 @@
-"""Bodies of /1.0/networks (spec/rest.md 7)."""
+"""Request and response types of /1.0/networks."""
 
 import msgspec
 
 
 class NetworksPost(msgspec.Struct):
-    """POST /1.0/networks. `managed` is what clients send along; it is not looked at."""
+    """Request to create a network. `managed` is sent by clients but ignored."""
 
     name: str = ""
     type: str = ""
@@ -14,20 +14,20 @@ class NetworksPost(msgspec.Struct):
 
 
 class NetworkPut(msgspec.Struct):
-    """PUT replaces both; PATCH merges config by key, and keeps what is absent (None)."""
+    """Request to update a network. PATCH merges config by key and keeps omitted fields."""
 
     description: str | None = None
     config: dict[str, str] | None = None
 
 
 class NetworkPost(msgspec.Struct):
-    """Rename."""
+    """Request to rename a network."""
 
     name: str = ""
 
 
 class Network(msgspec.Struct):
-    """A network, or an interface of the answering host (then not managed, without config)."""
+    """A managed network, or an unmanaged interface of the responding host, which has no config."""
 
     config: dict[str, str]
     description: str
@@ -40,7 +40,7 @@ class Network(msgspec.Struct):
 
 
 class Address(msgspec.Struct):
-    """An address of an interface; `netmask` is the prefix length as text."""
+    """An IP address of a network interface. `netmask` is the prefix length as a string."""
 
     family: str
     address: str
@@ -49,7 +49,7 @@ class Address(msgspec.Struct):
 
 
 class Counters(msgspec.Struct):
-    """What an interface has carried."""
+    """Traffic counters of a network interface."""
 
     bytes_received: int
     bytes_sent: int
@@ -58,7 +58,7 @@ class Counters(msgspec.Struct):
 
 
 class NetworkState(msgspec.Struct):
-    """How an interface of the answering host is."""
+    """Runtime state of a network interface on the responding host."""
 
     addresses: list[Address]
     counters: Counters
@@ -69,7 +69,7 @@ class NetworkState(msgspec.Struct):
 
 
 class Lease(msgspec.Struct):
-    """A lease; `type` is static or dynamic."""
+    """A DHCP lease. `type` is static or dynamic."""
 
     hostname: str
     hwaddr: str

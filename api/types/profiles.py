@@ -1,4 +1,4 @@
-"""Bodies of /1.0/profiles (spec/rest.md 8)."""
+"""Request and response types of /1.0/profiles."""
 
 import msgspec
 
@@ -6,7 +6,7 @@ Devices = dict[str, dict[str, str]]
 
 
 class ProfilesPost(msgspec.Struct):
-    """POST /1.0/profiles."""
+    """Request to create a profile."""
 
     name: str = ""
     description: str = ""
@@ -15,7 +15,7 @@ class ProfilesPost(msgspec.Struct):
 
 
 class ProfilePut(msgspec.Struct):
-    """PUT replaces all three; PATCH merges config by key and devices by name, and keeps what is absent (None)."""
+    """Request to update a profile. PATCH merges config by key and devices by name, and keeps omitted fields."""
 
     description: str | None = None
     config: dict[str, str] | None = None
@@ -23,13 +23,13 @@ class ProfilePut(msgspec.Struct):
 
 
 class ProfilePost(msgspec.Struct):
-    """Rename."""
+    """Request to rename a profile."""
 
     name: str = ""
 
 
 class Profile(msgspec.Struct):
-    """A profile; `used_by` are URLs of containers."""
+    """A profile. `used_by` lists the URLs of the containers that use it."""
 
     name: str
     description: str

@@ -1,4 +1,4 @@
-"""Bodies of /1.0 and its server configuration (spec/rest.md 2)."""
+"""Request and response types of /1.0 and /1.0/resources."""
 
 from typing import Any
 
@@ -8,13 +8,13 @@ from lxdnode.api.types.storage import Resources
 
 
 class ServerPut(msgspec.Struct):
-    """PUT and PATCH of /1.0. `config` maps keys to texts; None is "no change" for PATCH."""
+    """Request to update the server configuration. For PATCH, a null `config` changes nothing."""
 
     config: dict[str, Any] | None = None
 
 
 class Socket(msgspec.Struct, omit_defaults=True):
-    """A processor chip: frequencies in MHz. As LXD has it, `name` is who made it and `vendor` is the model."""
+    """A CPU socket, with frequencies in MHz. As in LXD, `name` is the manufacturer and `vendor` is the model."""
 
     cores: int
     threads: int
@@ -25,21 +25,21 @@ class Socket(msgspec.Struct, omit_defaults=True):
 
 
 class Processors(msgspec.Struct):
-    """`total` counts threads."""
+    """A member's CPU sockets. `total` is the number of hardware threads."""
 
     sockets: list[Socket]
     total: int
 
 
 class Memory(msgspec.Struct):
-    """Bytes."""
+    """A member's used and total memory, in bytes."""
 
     used: int
     total: int
 
 
 class ServerResources(msgspec.Struct):
-    """The hardware of a member. `pool` is empty: each pool tells its own."""
+    """A member's hardware resources. `pool` is empty, because each storage pool reports its own usage."""
 
     cpu: Processors
     memory: Memory

@@ -1,4 +1,4 @@
-"""Bodies of /1.0/storage-pools (spec/rest.md 9)."""
+"""Request and response types of /1.0/storage-pools."""
 
 from datetime import datetime
 
@@ -8,7 +8,7 @@ from lxdnode.api.types.containers import Target
 
 
 class PoolsPost(msgspec.Struct):
-    """POST /1.0/storage-pools."""
+    """Request to create a storage pool."""
 
     name: str = ""
     driver: str = ""
@@ -17,7 +17,7 @@ class PoolsPost(msgspec.Struct):
 
 
 class PoolPut(msgspec.Struct):
-    """PUT replaces both; PATCH merges config by key, and keeps what is absent (None)."""
+    """Request to update a storage pool. PATCH merges config by key and keeps omitted fields."""
 
     description: str | None = None
     config: dict[str, str] | None = None
@@ -36,28 +36,28 @@ class Pool(msgspec.Struct):
 
 
 class Space(msgspec.Struct, omit_defaults=True):
-    """Bytes; `used` is left out when it is 0."""
+    """A storage pool's total and used space in bytes. `used` is omitted if it is 0."""
 
     total: int
     used: int = 0
 
 
 class Inodes(msgspec.Struct):
-    """Inodes."""
+    """A storage pool's used and total inodes."""
 
     used: int
     total: int
 
 
 class Resources(msgspec.Struct):
-    """How full a pool is."""
+    """A storage pool's space and inode usage."""
 
     space: Space
     inodes: Inodes
 
 
 class VolumeSource(msgspec.Struct):
-    """Where a new volume's content comes from."""
+    """Source of a new storage volume that is copied or migrated."""
 
     name: str = ""
     type: str = ""
@@ -71,7 +71,7 @@ class VolumeSource(msgspec.Struct):
 
 
 class VolumesPost(msgspec.Struct):
-    """POST of a volume."""
+    """Request to create a storage volume."""
 
     name: str = ""
     type: str = ""
@@ -82,7 +82,7 @@ class VolumesPost(msgspec.Struct):
 
 
 class VolumePost(msgspec.Struct):
-    """Rename, move to another pool, or migration."""
+    """Request to rename a storage volume, move it to another pool, or migrate it."""
 
     name: str = ""
     pool: str = ""
@@ -92,7 +92,7 @@ class VolumePost(msgspec.Struct):
 
 
 class VolumePut(msgspec.Struct):
-    """PUT replaces both; PATCH merges config by key, and keeps what is absent (None)."""
+    """Request to update a storage volume or restore a snapshot. PATCH merges config by key and keeps omitted fields."""
 
     description: str | None = None
     config: dict[str, str] | None = None
@@ -100,7 +100,7 @@ class VolumePut(msgspec.Struct):
 
 
 class Volume(msgspec.Struct):
-    """A volume; `type` is container, image or custom."""
+    """A storage volume. `type` is container, image or custom."""
 
     config: dict[str, str]
     description: str
@@ -112,19 +112,19 @@ class Volume(msgspec.Struct):
 
 
 class VolumeUsage(msgspec.Struct):
-    """Bytes."""
+    """Disk space used by a storage volume, in bytes."""
 
     used: int
 
 
 class VolumeState(msgspec.Struct):
-    """`usage` is None where the driver cannot tell."""
+    """State of a storage volume. `usage` is null if the storage driver cannot report it."""
 
     usage: VolumeUsage | None
 
 
 class VolumeSnapshotsPost(msgspec.Struct):
-    """A new snapshot of a volume. Without `expires_at` the volume's `snapshots.expiry` counts."""
+    """Request to create a volume snapshot. `expires_at` defaults to the volume's `snapshots.expiry`."""
 
     name: str = ""
     expires_at: datetime | None = None
@@ -139,14 +139,14 @@ class VolumeSnapshotPost(msgspec.Struct):
 
 
 class VolumeSnapshotPut(msgspec.Struct):
-    """PUT replaces both; PATCH keeps what is absent (None)."""
+    """Request to update a volume snapshot. PATCH keeps omitted fields."""
 
     description: str | None = None
     expires_at: datetime | None = None
 
 
 class VolumeSnapshot(msgspec.Struct):
-    """A snapshot of a volume. In lists its `name` is VOLUME/SNAP."""
+    """A storage volume snapshot. In lists, `name` has the form VOLUME/SNAPSHOT."""
 
     description: str
     expires_at: datetime

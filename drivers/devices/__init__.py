@@ -1,1 +1,1 @@
-"""Devices of containers: a file per type, each declaring its keys and acting on them."""
+"""Container device types. Each type's module declares and implements its configuration keys."""

@@ -1,8 +1,9 @@
-"""Interfaces of network cards that containers get whole: virtual functions (SR-IOV), and those of InfiniBand.
+"""Allocate SR-IOV virtual functions (VFs) and InfiniBand interfaces to containers.
 
-Owns which are free, and a file for each that is lent, among what the host keeps for its container, which says how it
-was; refuses to move interfaces (`links.py` does). /sys is read although it shows the network in which it was mounted:
-nothing else tells which interface a card has."""
+The original settings of each allocated interface are saved in a state file in the container's device directory. Moving
+the interface is left to the NIC hotplug code. /sys reflects the network namespace in which it was mounted, but is the
+only source that maps adapters to interfaces.
+"""
 
 import json
 import shutil
@@ -20,18 +21,18 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.runtime import netlink
 
 KIND = "card"
-"""Of the file that notes an interface."""
+"""File name prefix of an allocated interface's state file."""
 NO_ADDRESS = "00:00:00:00:00:00"
 _INTERFACES = Path("/sys/class/net")
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 _PATIENCE = 10.0
-"""Seconds until an interface has appeared: by its driver, or from a container's network that ends."""
+"""Seconds to wait for an interface to be created by its driver or to return from a container's namespace."""
 _lock = threading.Lock()
-"""Held from the look at what is lent until that is noted."""
+"""Held from the search for a free interface until its allocation is recorded."""
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """What a card enforces for a function. `hwaddr`: the only one that it may have, unless that is all zeros."""
+    """Settings that an SR-IOV adapter enforces on a VF. An all-zero `hwaddr` allows any MAC address."""
 
     hwaddr: str = NO_ADDRESS
     vlan: int = 0
@@ -39,15 +40,21 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 class Function(msgspec.Struct, frozen=True):
-    """A virtual function by its number; `card` is the interface of the card itself."""
+    """An SR-IOV virtual function, identified by its parent interface (`card`) and its index."""
 
     card: str
     number: int
 
 
 class Lent(msgspec.Struct, frozen=True):
-    """An interface as it was, in the boot of the host with this id. `device`: its hardware in /sys; `port`: which one
-    of that. `settings`: those of its card, if it is a `function`."""
+    """Original state of an interface that was passed to a container.
+
+    Attributes:
+        boot: Boot ID of the host when the state was saved.
+        device: Path of the hardware device in /sys.
+        port: Port number on that device.
+        settings: Original VF settings, if the interface is a virtual function.
+    """
 
     boot: str
     device: Path
@@ -60,25 +67,32 @@ class Lent(msgspec.Struct, frozen=True):
 
 
 def take(plug: Plug, card: str, *, may_enable: bool) -> tuple[Function, str]:
-    """A function of a card that nobody uses, noted as lent, and its interface. `may_enable`: a card that has none yet
-    is told to have all that it can. Blocks. DriverError with LXD's words."""
+    """Allocate a free virtual function and return it with its interface name. Blocks.
+
+    Args:
+        card: Name of the parent interface.
+        may_enable: Enable all VFs of the adapter if none is enabled yet.
+
+    Raises:
+        DriverError: The parent does not support SR-IOV or has no free VF.
+    """
     device = _INTERFACES / card / "device"
     if not (device / "sriov_totalvfs").exists():
         raise DriverError(f"Parent device '{card}' doesn't support SR-IOV")
     with _lock:
         if may_enable and not _read(device / "sriov_numvfs"):
             _enable(card, device)
-        _change(card, "up")  # Cards of Intel move nothing for their functions before.
+        _change(card, "up")  # Intel adapters pass no VF traffic until the parent is up.
         for function, interface in _find_free(plug, card):
             lend(plug, interface, function)
             return function, interface
     enabled, possible = _read(device / "sriov_numvfs"), _read(device / "sriov_totalvfs")
-    more = f" (it has {enabled} of {possible} possible ones)" if enabled < possible else ""
+    more = f" ({enabled} of {possible} possible VFs are enabled)" if enabled < possible else ""
     raise DriverError(f"All virtual functions of sriov device '{card}' seem to be in use{more}")
 
 
 def lend(plug: Plug, interface: str, function: Function | None = None) -> None:
-    """Notes how an interface is that a container is about to get. Blocks."""
+    """Save the settings of an interface before it is passed to a container. Blocks."""
     shown, folder = netlink.own_interfaces()[interface], _INTERFACES / interface
     settings = _settings(function) if function else Settings()
     place = (folder / "device").resolve(), _port(folder), interface
@@ -87,7 +101,7 @@ def lend(plug: Plug, interface: str, function: Function | None = None) -> None:
 
 
 def _find_free(plug: Plug, card: str) -> Iterator[tuple[Function, str]]:
-    """Functions whose interface is on this host, and neither lent nor used by the host itself."""
+    """Yield the VFs whose interface is on the host, unallocated and not used by the host itself."""
     lent = {path.name.rpartition(".")[2] for path in plug.directory.parent.glob(f"*/{KIND}.*")}
     interfaces, wanted = netlink.own_interfaces(), plug.entry.get("host_name")
     device = _INTERFACES / card / "device"
@@ -100,37 +114,40 @@ def _find_free(plug: Plug, card: str) -> Iterator[tuple[Function, str]]:
 
 
 def _enable(card: str, device: Path) -> None:
-    """Has a card show its functions, and waits for their interfaces and the names that the host gives them."""
+    """Enable all VFs of an adapter and wait until udev has named their interfaces."""
     total = (device / "sriov_totalvfs").read_text()
     try:
         (device / "sriov_numvfs").write_text(total)
     except OSError as error:
-        raise DriverError(f"Parent device '{card}' shows no virtual functions: {error.strerror}") from None
+        raise DriverError(f"Failed to enable virtual functions on parent device '{card}': {error.strerror}") from None
     _wait(lambda: all(_find(device / f"virtfn{number}") for number in range(int(total))))
     if shutil.which("udevadm"):
         subprocess.run(["udevadm", "settle", "--timeout=10"], capture_output=True)
 
 
 def address(interface: str, hwaddr: str) -> None:
-    """Gives an interface a hardware address, of any length. Blocks. DriverError."""
+    """Set an interface's hardware address, which may have any length. Blocks."""
     _change(interface, "address", hwaddr)
 
 
 def apply(function: Function, settings: Settings) -> None:
-    """Has a card enforce settings for a function. Blocks. DriverError."""
+    """Set the VLAN, spoof check and MAC address of a virtual function. Blocks."""
     values = {"vlan": str(settings.vlan), "spoofchk": "on" if settings.spoofcheck else "off", "mac": settings.hwaddr}
     for key, value in values.items():
         done = _ip("link", "set", "dev", function.card, "vf", str(function.number), key, value)
-        # Not every card knows each setting: it is no failure to lack one that is off.
+        # Not every adapter supports every setting, so ignore a failure to turn one off.
         if done.returncode and value not in ("0", "off", NO_ADDRESS):
-            words = f"{function.card} takes no {key} {value} for virtual function {function.number}"
+            words = f"Failed to set {key} {value} on virtual function {function.number} of {function.card}"
             raise DriverError(f"{words}: {done.stderr.strip()}")
 
 
 def give_back(note: Path) -> None:
-    """Makes an interface again what it was before it was lent, whoever brought it back from its container, and removes
-    the note. Blocks. DriverError: it is still noted."""
-    data = note.read_bytes()  # Nothing, after a power cut.
+    """Restore an interface's original settings after it left a container, and delete its state file. Blocks.
+
+    Raises:
+        DriverError: The interface could not be restored. The state file is kept.
+    """
+    data = note.read_bytes()  # May be empty after a power loss.
     if data:
         lent = msgspec.json.decode(data, type=Lent, dec_hook=lambda kind, value: kind(value))
         if lent.boot == _BOOT.read_text():
@@ -142,9 +159,9 @@ def _restore(lent: Lent) -> None:
     _wait(lambda: _find(lent.device, lent.port) in netlink.own_interfaces())
     interface = _find(lent.device, lent.port)
     if not interface:
-        raise DriverError(f"Interface {lent.name} has not come back from its container")
+        raise DriverError(f"Interface {lent.name} has not returned from its container to the host")
     if lent.function:
-        apply(lent.function, Settings())  # Else the card refuses the address that it had.
+        apply(lent.function, Settings())  # Otherwise the adapter rejects the original address.
     _change(interface, "down")
     _change(interface, "name", lent.name, "address", lent.hwaddr, "mtu", str(lent.mtu))
     if lent.function:
@@ -152,17 +169,17 @@ def _restore(lent: Lent) -> None:
 
 
 def _find(device: Path, port: str = "0") -> str:
-    """The interface of hardware on this host; "" while it is in a container, or has no driver."""
+    """Return the host interface of a hardware device, or "" if it is in a container or has no driver."""
     return next((path.name for path in (device / "net").glob("*") if _port(path) == port), "")
 
 
 def _port(interface: Path) -> str:
-    """Cards may have more than one port at the same place in /sys."""
+    """Return an interface's port number. Several ports can share one device in /sys."""
     return (interface / "dev_port").read_text().strip()
 
 
 def _settings(function: Function) -> Settings:
-    """What a card enforces for a function now."""
+    """Return the current settings of a virtual function."""
     shown: list[dict[str, Any]] = json.loads(_ip("-j", "link", "show", "dev", function.card).stdout)
     for one in shown[0].get("vfinfo_list", []):
         if one["vf"] == function.number:
@@ -174,7 +191,7 @@ def _settings(function: Function) -> Settings:
 def _change(interface: str, *words: str) -> None:
     done = _ip("link", "set", "dev", interface, *words)
     if done.returncode:
-        raise DriverError(f"Interface {interface} cannot be set to {' '.join(words)}: {done.stderr.strip()}")
+        raise DriverError(f"Failed to set {' '.join(words)} on interface {interface}: {done.stderr.strip()}")
 
 
 def _ip(*words: str) -> subprocess.CompletedProcess[str]:

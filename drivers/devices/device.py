@@ -1,6 +1,4 @@
-"""What every device type shares: a table of keys and a check of the whole entry.
-
-Owns the words for wrong entries that no single type owns; refuses to act (the file of each type does)."""
+"""Interface that every device type implements: its configuration keys, validation and start callbacks."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -15,18 +13,23 @@ from lxdnode.drivers.runtime import configure
 
 Device = Mapping[str, str]
 Part = configure.Part | Forward
-"""What a device is to a container: what LXC makes of it at a start, or a process of ours."""
+"""One element that a device contributes to a container: an LXC configuration item or a proxy process."""
 
 
 @dataclass(frozen=True)
 class Plug:
-    """A device that is about to be part of a container: its name and its entry, with the volatile keys of that device
-    without their prefix (`hwaddr`, `name`, `host_name`).
+    """Everything needed to attach one device to a container.
 
-    `directory`: where what the host must have for it is kept, as `KIND.NAME.PATH`. `idmap`: the container's.
-    `path`: where a volume's files are, if the entry names one. `shifted`: whether the kernel maps the owners of what
-    is mounted (`idmap=container`). `nvidia`: whether NVIDIA's runtime brings the nodes that its cards share.
-    `pools`: the directory in which the storage pools are mounted."""
+    Attributes:
+        entry: Device configuration.
+        volatile: The device's volatile keys without their prefix (`hwaddr`, `name`, `host_name`).
+        directory: Directory for the device's host-side files, which are named `KIND.NAME.PATH`.
+        idmap: ID map of the container.
+        path: Mount point of the storage volume, if the device refers to one.
+        shifted: Whether to use an ID-mapped mount (`idmap=container`).
+        nvidia: Whether the NVIDIA runtime provides the device nodes that all GPUs share.
+        pools: Directory in which the storage pools are mounted.
+    """
 
     name: str
     entry: Device
@@ -39,56 +42,64 @@ class Plug:
     pools: Path | None = None
 
     def keep(self, kind: str, what: str = "") -> Path:
-        """The path on the host of what this device keeps there: `what`, or its path in the container."""
+        """Return the path of one of this device's host-side files, named after `what` or the path in the container."""
         inside = mark(what) or (self.entry.get("path") or self.entry.get("source", "")).strip("/").replace("/", "-")
         return self.directory / f"{kind}.{mark(self.name)}.{inside}"
 
 
 def mark(device: str) -> str:
-    """A device's name as part of a file's name: it has no dot, so that `a` and `a.b` are told apart by what follows."""
+    """Escape a device name for use in a file name. Dots are escaped too, because they separate the fields."""
     return quote(device, safe="").replace(".", "%2E")
 
 
 def no_more_rules(device: Device) -> None:
-    """The rule of a type whose keys bind nothing together."""
+    """Accept any device configuration. Default for types without constraints between keys."""
 
 
 def all_keys_used(device: Device) -> list[str]:
-    """The `unused` function of a type whose keys apply to every device."""
+    """Report no unused keys. Default for types whose keys apply to every device."""
     return []
 
 
 def nothing_to_see(device: Device, pools: Path | None) -> None:
-    """The look of a type that needs nothing of its host to be valid."""
+    """Accept a device on any host. Default for types without host-side validation."""
 
 
 def always(device: Device, pools: Path) -> bool:
-    """Whether a device of a type that never comes and goes is there."""
+    """Report a device as present. Default for types that are not hotplugged."""
     return True
 
 
 def nothing(device: Device, pools: Path) -> list[Path]:
-    """A type that depends on nothing of the host which comes and goes."""
+    """Return no host paths to watch. Default for types that are not hotplugged."""
     return []
 
 
 async def nothing_to_set(plug: Plug, parts: list[Part], fresh: bool) -> None:
-    """A type without settings of a running container."""
+    """Do nothing. Default for device types without live-updatable settings."""
 
 
 @dataclass(frozen=True)
 class DeviceType:
-    """A device type: its name and its keys (without `type`).
+    """Definition of a device type such as `disk` or `nic`.
 
-    `rule` judges a whole entry, `look` one on its host (ValueError, LXD's words). `start` makes what the host must have
-    and gives what the device is to a container that starts or runs (DriverError, LXD's words; blocks). `set` brings
-    what can change in place to what the entry says, once its parts are in the container (`fresh`: nothing was set on
-    them yet). `is_there`: whether an optional device is on the host now. `watched`: paths on the host (not directories)
-    whose coming and going decides whether it is, or which parts it has.
-    `look`, `is_there` and `watched` are told where the pools are, and go into none: a container can keep who does
-    waiting for ever.
-    `many`: it stands for whatever matches on the host, so its parts change while its entry does not.
-    `unused` returns the keys of an entry that exist for the type but have no effect on this device."""
+    `look`, `is_there` and `watched` receive the storage pool directory so that they can avoid it: a container can make
+    any access to a pool hang forever.
+
+    Attributes:
+        keys: Configuration keys other than `type`.
+        rule: Validates a complete device configuration. Raises ValueError.
+        start: Creates the host-side resources and returns the parts to add to the container. Blocks. Raises
+            DriverError.
+        set: Applies live-updatable settings once the parts are in the container. Its last argument is true if none has
+            been applied yet.
+        look: Validates a configuration against the host. Raises ValueError.
+        is_there: Returns whether an optional device is currently present on the host.
+        watched: Returns the host paths (not directories) whose creation or removal affects the device.
+        many: Whether the device covers all matching host devices, so that its parts can change while its configuration
+            does not.
+        unused: Returns the configured keys that are valid for the type but have no effect on this device.
+    """
 
     name: str
     keys: tuple[Key, ...]
@@ -103,13 +114,13 @@ class DeviceType:
 
     @cached_property
     def table(self) -> Table:
-        """The keys of this type as a table, `type` among them."""
+        """The configuration keys of this device type, including `type`."""
         return Table(
             f"Invalid device configuration key for {self.name}: {{key}}",
             (Key("type"), Key("user.*", live=True), *self.keys),
         )
 
     def is_live(self, name: str) -> bool:
-        """Whether a key changes in place; a change of any other is a removal and an addition."""
+        """Return whether a key can be updated in place. Changing any other key removes and re-adds the device."""
         key = self.table.find(name)
         return key is not None and key.live

@@ -1,4 +1,4 @@
-"""Disks: the root file system, bind mounts and custom volumes (spec/config-keys.md 6, "disk")."""
+"""The `disk` device type: the root file system, bind mounts and custom volumes."""
 
 import stat
 import subprocess
@@ -20,12 +20,12 @@ _RECURSIVE = "The recursive option is only supported for additional bind-mounted
 
 
 def is_root(device: Device) -> bool:
-    """Whether an entry is the root disk: a disk on `/` without a source."""
+    """Return whether a device is the root disk: a disk at `/` without a source."""
     return device.get("type") == "disk" and device.get("path") == "/" and not device.get("source")
 
 
 def propagation(value: str) -> None:
-    """A mount propagation mode of a disk."""
+    """Validate a mount propagation mode."""
     if value and value not in _PROPAGATION:
         raise ValueError(f"Invalid propagation mode '{value}'")
 
@@ -63,7 +63,7 @@ def _check_volume(source: str) -> None:
 
 
 def _start(plug: Plug) -> list[Part]:
-    """A bind mount of a host path or of a volume; the root disk is the root file system, and no mount."""
+    """Return the bind mount for a host path or volume. The root disk needs no mount."""
     disk = plug.entry
     if is_root(disk):
         return []
@@ -86,11 +86,14 @@ def _start(plug: Plug) -> list[Part]:
 
 
 def _offered(plug: Plug, source: Path, recursive: bool, read_only: bool) -> Path:
-    """Where liblxc finds a source: the host mounts it first where the container's root could not, or not safely."""
+    """Return the path from which liblxc should mount a disk's source.
+
+    The source is first mounted on the host if the container's root user could not mount it, or not safely.
+    """
     kept = plug.keep("disk", "mnt")
     if not plug.path and (way := sources.in_pool(source, plug.pools)):
         with sources.pinned(*way) as found:
-            # What root in a container has made set-user-id belongs to the host's root there.
+            # Setuid files created by container root are owned by host root in the pool.
             pinned, is_privileged = Path(f"/proc/self/fd/{found}"), not plug.idmap
             mounts.hold(pinned, kept, recursive, read_only, set_ids=is_privileged, nodes=is_privileged)
     elif source.is_block_device():
@@ -105,21 +108,25 @@ def _offered(plug: Plug, source: Path, recursive: bool, read_only: bool) -> Path
 
 
 def _is_closed(source: Path) -> bool:
-    """Whether it lies in a directory such as /root. liblxc looks for it as the container's root, who may not enter."""
+    """Return whether a parent directory, such as /root, denies access to container root, as which liblxc runs."""
     return any(not parent.stat().st_mode & stat.S_IXOTH for parent in source.resolve().parents)
 
 
 def _reaches_others(plug: Plug) -> bool:
-    """Whether a plain mount of a volume would let the container remove subvolumes of other volumes by their numbers,
-    once the pool has `user_subvol_rm_allowed`. btrfs refuses that to a mount with mapped owners."""
+    """Return whether a plain mount of a btrfs volume would let the container delete other volumes' subvolumes.
+
+    A pool with `user_subvol_rm_allowed` permits deletion by subvolume ID, except through an ID-mapped mount.
+    """
     if not plug.idmap or plug.path is None or plug.shifted:
         return False
     return is_in_btrfs(plug.path) and idmap.can_map(plug.path)
 
 
 def _in_dev(source: Path) -> Iterator[Path]:
-    """What a source in /dev holds: such a disk is there for the devices in it. Nothing of /dev/shm and other file
-    systems, where others can put links."""
+    """Yield a source path under /dev and everything below it, so that its device nodes can be allowed.
+
+    Other file systems such as /dev/shm are skipped, because any user can create symlinks there.
+    """
     if not source.is_relative_to("/dev") or source.lstat().st_dev != Path("/dev").stat().st_dev:
         return
     yield source
@@ -129,16 +136,16 @@ def _in_dev(source: Path) -> Iterator[Path]:
 
 
 def _mount_block(plug: Plug, source: Path, directory: Path) -> None:
-    """Mounts a block device with the file system that is found on it."""
+    """Mount a block device, detecting its file system type automatically."""
     directory.mkdir(exist_ok=True)
     options = ["-o", "ro"] if is_true(plug.entry.get("readonly")) else []
     done = subprocess.run(["mount", *options, source, directory], capture_output=True, text=True)
     if done.returncode:
-        raise DriverError(f"Source '{source}' of disk '{plug.name}' cannot be mounted: {done.stderr.strip()}")
+        raise DriverError(f"Failed to mount source '{source}' of disk '{plug.name}': {done.stderr.strip()}")
 
 
 def rate(value: str) -> None:
-    """Bytes per second, or operations per second as `Niops`."""
+    """Validate an I/O limit: bytes per second, or operations per second with the suffix `iops`."""
     if value.endswith("iops"):
         parse_integer(value.removesuffix("iops"))
     else:
@@ -148,22 +155,22 @@ def rate(value: str) -> None:
 DISK = DeviceType(
     "disk",
     (
-        Key("path", doc="Where in the container"),
-        Key("source", doc="A path of the host, or a volume when `pool` is set"),
-        Key("pool", extension="storage", doc="The storage pool"),
+        Key("path", doc="Mount point inside the container"),
+        Key("source", doc="Path on the host, or volume name if `pool` is set"),
+        Key("pool", extension="storage", doc="Storage pool that holds the volume"),
         Key("size", size, live=True, doc="Quota of the root disk"),
         Key("readonly", boolean, "false"),
         Key("optional", boolean, "false", doc="Whether the source may be missing"),
         Key("required", boolean, "true", doc="Whether the source must exist; the inverse of `optional`"),
-        Key("recursive", boolean, "false", doc="Whether mounts below the source come along"),
+        Key("recursive", boolean, "false", doc="Whether to also mount the mounts below the source"),
         Key("propagation", propagation, "private", extension="container_mount_propagation"),
         *(
             Key(name, live=True, doc="For virtual machines only; LXD ignores it for containers too")
             for name in ("boot.priority", "size.state", "io.cache", "io.bus")
         ),
-        Key("limits.read", rate, live=True, doc="Bytes per second, or `Niops`"),
-        Key("limits.write", rate, live=True, doc="Bytes per second, or `Niops`"),
-        Key("limits.max", rate, live=True, doc="Both directions"),
+        Key("limits.read", rate, live=True, doc="Read limit in bytes per second, or with the suffix `iops`"),
+        Key("limits.write", rate, live=True, doc="Write limit in bytes per second, or with the suffix `iops`"),
+        Key("limits.max", rate, live=True, doc="Limit for both reads and writes"),
     ),
     _check,
     _start,

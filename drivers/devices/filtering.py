@@ -1,7 +1,8 @@
-"""Drop frames with a spoofed MAC or IP address where they enter the bridge from a container.
+"""Drop frames with a spoofed MAC or IP address as they enter the bridge from a container.
 
-The rules are in the bridge's prerouting hook, so they cover traffic to the host and to other ports alike. Rejected:
-ebtables, as in LXD (its rules must be found again one by one), and tc (no match of kernels in use negates)."""
+The nftables rules are in the bridge's prerouting hook, so they cover traffic to the host and to other ports. ebtables,
+which LXD uses, would require finding each rule again to delete it, and tc has no negated matches in current kernels.
+"""
 
 import re
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.network.allocation import NONE, eui64
 
 IP_FILTERS = {"ipv4.address": "security.ipv4_filtering", "ipv6.address": "security.ipv6_filtering"}
-"""The key of each address of a NIC, with the key that restricts the NIC to that address."""
+"""Maps each NIC address key to the key that restricts the NIC to that address."""
 KEYS = ("security.mac_filtering", *IP_FILTERS.values())
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,15}")
 _ADDRESS = re.compile(r"[0-9a-fA-F]{2}(:[0-9a-fA-F]{2}){5}")
@@ -48,7 +49,7 @@ def apply(plug: Plug, interface: str, hwaddr: str) -> None:
         DriverError: An address is missing, or nftables rejects the rules.
     """
     if not _NAME.fullmatch(interface) or not _ADDRESS.fullmatch(hwaddr):
-        raise DriverError(f"The MAC addresses of '{interface}' cannot be filtered by '{hwaddr}': one of them is odd")
+        raise DriverError(f"Cannot filter interface '{interface}' by MAC address '{hwaddr}': invalid name or address")
     rules = "".join(f"    {rule}\n" for rule in _rules(plug, hwaddr))
     chains = _CHAINS.format(interface=interface, rules=rules)
     tables.apply(plug.keep(tables.KIND, interface), f"bridge lxd-node-nic-{interface}", chains)
@@ -62,7 +63,7 @@ def remove(plug: Plug, interface: str) -> None:
 
 def _rules(plug: Plug, hwaddr: str) -> Iterator[str]:
     yield f"ether saddr != {hwaddr} drop"
-    # `ports.guard` again, for frames that skip tc. `ports.join` has the bridge pass them here.
+    # Repeats `ports.guard` for frames that bypass tc. `ports.join` makes the bridge pass them to this hook.
     yield "ether daddr & ff:ff:ff:ff:ff:f0 == 01:80:c2:00:00:00 drop"
     ipv4, ipv6 = (_allowed_address(plug, key) for key in IP_FILTERS)
     if ipv4 or ipv6:
@@ -102,7 +103,7 @@ def _ipv6_rules(address: IPv6Address, hwaddr: str) -> Iterator[str]:
     yield f"{neighbour} {_OPTION_MAC} != 0x{hwaddr.replace(':', '')} ip6 saddr != :: drop"
     yield f"icmpv6 type nd-neighbor-advert {' '.join(f'{_TARGET} != {int(one):#x}' for one in own)} drop"
     yield f"ip6 saddr {{ {own[0]}, {own[1]} }} accept"
-    # Duplicate address detection, for its own addresses only: it makes others give up the address in question.
+    # Allow duplicate address detection only for the NIC's own addresses: it makes other hosts drop the address.
     yield from (f"ip6 saddr :: icmpv6 type nd-neighbor-solicit {_TARGET} {int(one):#x} accept" for one in own)
     yield "ip6 saddr :: ip6 daddr ff02::16 icmpv6 type mld2-listener-report accept"
     # As in LXD, for guests whose link-local address is not derived from the MAC address.

@@ -1,9 +1,9 @@
-"""The connections that the kernel has led through a proxy with `nat`. It remembers each, and goes on leading it after
-the rule has gone, for as long as either end sends something.
+"""Record and delete the conntrack entries of a proxy device with `nat=true`.
 
-Owns the note of them, and their end. Rejected: pyroute2, which would take a minute for what root in a container can put
-into the kernel's table; `conntrack --delete`, which takes one port at a time and reads all of that table for each; and
-a mark on each connection, as routing and firewalls of the host use those."""
+The kernel keeps translating an active connection after its NAT rule is removed. Entries are deleted over raw netlink:
+pyroute2 would take a minute for a table that a container has filled, and `conntrack --delete` rereads the table for
+each port. Connection marks are avoided because the host's routing and firewalls use them.
+"""
 
 import re
 import socket
@@ -21,19 +21,19 @@ from lxdnode.drivers.runtime.netlink import attribute
 
 logger = structlog.get_logger(__name__)
 KIND = "flows"
-"""Of the file that notes them."""
+"""File name prefix of the state file that describes a proxy's connections."""
 _LISTED = re.compile(r"^.*? src=(\S+) dst=(\S+) sport=(\d+) dport=(\d+) (?:.*?zone(?:-orig)?=(\d+))?", re.MULTILINE)
-"""What the client of a connection has sent, and the zone that a firewall may have given it."""
+"""Matches the original addresses and ports of a conntrack entry, and its zone if it has one."""
 _NETFILTER, _DELETE, _REQUEST = 12, 0x102, 0x1
 _ORIGINAL, _ZONE = 0x8001, 18
 _ADDRESSES, _PORTS = 0x8001, 0x8002
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 _AT_ONCE = 256
-"""Requests in one datagram."""
+"""Netlink requests per datagram."""
 
 
 class _Flows(msgspec.Struct):
-    """`host` and `ports` are what a client has asked for, `target` is where it was led. No `host`: any."""
+    """Filter for connections to `host` (empty for any) and `ports` that were translated to `target`."""
 
     protocol: str
     host: str
@@ -42,24 +42,33 @@ class _Flows(msgspec.Struct):
 
 
 def keep(note: Path, protocol: str, host: str, ports: Iterable[int], target: str) -> None:
-    """Notes which connections are a proxy's: those to some ports of `host`, "" for any, that are led to `target`."""
+    """Write a state file that identifies a proxy's connections: to `host` ("" for any) and `ports`, translated to
+    `target`.
+    """
     note.write_bytes(msgspec.json.encode(_Flows(protocol, host, frozenset(ports), target)))
 
 
 def end(note: Path) -> None:
-    """Ends the connections that a file notes, and removes it. A failure is logged: it must keep no device. Blocks."""
+    """Delete the conntrack entries that a state file describes, and then the file. Blocks.
+
+    Failures are only logged, so that they do not prevent removing the device.
+    """
     try:
-        with suppress(msgspec.DecodeError):  # A full disk or a power cut has cut it short: there are none then.
+        # Truncated by a full disk or power loss, in which case no connections exist.
+        with suppress(msgspec.DecodeError):
             _forget(msgspec.json.decode(note.read_bytes(), type=_Flows))
     except (OSError, subprocess.CalledProcessError) as error:
-        words = "the connections through a removed proxy go on: install conntrack, and end them with that"
+        words = "failed to close the connections of a removed proxy device: install conntrack and use it to delete them"
         logger.warning(words, note=str(note), error=str(error))
     note.unlink(missing_ok=True)
 
 
 def _forget(flows: _Flows) -> None:
-    """The kernel's answers are not read: it has done the work when `send` returns, and tells only of those that had
-    ended before."""
+    """Delete the matching conntrack entries over netlink.
+
+    Replies are not read: the deletion is complete when `send` returns, and they only report entries that were already
+    gone.
+    """
     these = ["--dst-nat", "--proto", flows.protocol, "--reply-src", flows.target]
     these += ["--orig-dst", flows.host] if flows.host else []
     listed = subprocess.run(["conntrack", "--dump", *these], capture_output=True, text=True, check=True).stdout
@@ -70,7 +79,7 @@ def _forget(flows: _Flows) -> None:
 
 
 def _deletion(protocol: str, listed: re.Match[str]) -> bytes:
-    """The request that ends one connection (linux/netfilter/nfnetlink_conntrack.h)."""
+    """Build the netlink request that deletes one conntrack entry (linux/netfilter/nfnetlink_conntrack.h)."""
     family, first = (socket.AF_INET6, 3) if ":" in listed[1] else (socket.AF_INET, 1)
     source, target = (socket.inet_pton(family, text) for text in listed.group(1, 2))
     sent_from, sent_to, zone = (struct.pack("!H", int(text or 0)) for text in listed.group(3, 4, 5))

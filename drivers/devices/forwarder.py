@@ -1,11 +1,11 @@
-"""The process of one proxy device: what comes in on one side of a container's border goes out on the other.
+"""Helper process that forwards the connections of one proxy device, like LXD's `forkproxy`.
 
-Owns how it comes to stand there, and what rights it keeps; refuses to move bytes (`relay.py` does) and to know devices
-(`proxy.py` does). Of the container it enters the network namespace alone, and reaches its files by a `Root`: a process
-of the host that stood among them would load the container's libraries and modules sooner or later.
+It enters only the container's network namespace and accesses container files through a `Root`. In the container's mount
+namespace it would eventually load untrusted libraries and modules.
 
-Run as a module with pid and start time of a container's init as arguments, and a `Forward` as JSON on standard input;
-it answers with one JSON line, and lives on until the container or the device goes."""
+Run it as a module, with the PID and start time of the container's init as arguments and a `Forward` as JSON on stdin.
+It replies with one JSON line and runs until the container stops or the device is removed.
+"""
 
 import ctypes
 import os
@@ -34,9 +34,9 @@ _BACKLOG = 128
 _WILDCARDS = ("", "0.0.0.0", "::")
 _PORTS_OF_ROOT = range(1024)
 _CONNECTIONS, _OTHERS = 16384, 64
-"""Most connections at a time, and descriptors for all else."""
+"""Maximum concurrent connections, and file descriptors reserved for other uses."""
 _SILENCE = 15
-"""Seconds after which a silent client of tcp is asked whether it is still there, and asked again."""
+"""TCP keepalive idle time and probe interval in seconds."""
 _NOBODY = (65534, 65534)
 _PR_SET_NO_NEW_PRIVS = 38
 _DAC_OVERRIDE = 1 << 1
@@ -44,11 +44,18 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Forward(msgspec.Struct, frozen=True, tag_field="part"):
-    """A proxy: `listen` by position to `connect`. `is_inside`: the container listens, and the host is connected to.
+    """Configuration of a proxy process.
 
-    `owner`, `mode`: of the socket file; the host's ids, and None for its root. `drop`: the ids (of the host) that the
-    process takes on once it listens. `says_who`: each connection begins with a line of the PROXY protocol. `file`: the
-    note of the process. `pools`: the directory in which the storage pools are mounted."""
+    Attributes:
+        listen: Listen addresses. Each is forwarded to the `connect` address at the same index.
+        is_inside: Whether the proxy listens in the container and connects on the host.
+        owner: Host UID and GID of the socket file, or None for root.
+        mode: Permissions of the socket file.
+        drop: Host UID and GID to switch to after binding.
+        says_who: Whether to send a PROXY protocol header on each connection.
+        file: PID file of the process.
+        pools: Directory in which the storage pools are mounted.
+    """
 
     listen: list[Address]
     connect: list[Address]
@@ -62,8 +69,10 @@ class Forward(msgspec.Struct, frozen=True, tag_field="part"):
 
 
 def main() -> None:
-    """Starts the process, and tells what went wrong. Its note is written here, so that it has one also when the daemon
-    dies meanwhile."""
+    """Fork the proxy process and report the result on stdout.
+
+    The PID file is written here so that it exists even if the daemon dies in the meantime.
+    """
     forward = msgspec.json.decode(sys.stdin.buffer.read(), type=Forward, dec_hook=lambda kind, value: kind(value))
     reading, writing = os.pipe()
     pid = os.fork()
@@ -73,7 +82,11 @@ def main() -> None:
         words = os.read(reading, 4096).decode()
         if words != "ready":
             forward.file.unlink(missing_ok=True)
-        print(msgspec.json.encode({} if words == "ready" else {"error": words or "it died"}).decode())
+        print(
+            msgspec.json.encode(
+                {} if words == "ready" else {"error": words or "the proxy process exited unexpectedly"}
+            ).decode()
+        )
         return
     os.close(reading)
     os.setsid()
@@ -87,12 +100,13 @@ def main() -> None:
 
 
 def _serve(forward: Forward, init: int, started: int, writing: int) -> None:
-    """Sets all up, and serves until the container's init or who removes the socket files has ended."""
+    """Bind, drop privileges and forward until the container's init or the socket cleanup process exits."""
     ends = [os.pidfd_open(init)]
     inside = Root(f"/proc/{init}/root", of_container(init))
     sides = [(_network("self"), Host(forward.pools)), (_network(str(init)), inside)]
-    if start_time(init) != started:  # All that was opened may be another process's by now, even one of the host.
-        raise DriverError("the container has ended")
+    # The PID was reused, so the descriptors may belong to another process, even on the host.
+    if start_time(init) != started:
+        raise DriverError("the container has stopped")
     if forward.is_inside:
         sides.reverse()
     _enter(sides[0][0])
@@ -128,13 +142,12 @@ def _check(result: int) -> None:
 
 
 def _raise_limit(listening: int) -> int:
-    """Lets this process have as many descriptors as it may need, or as the host allows; returns how many of them are
-    left for connections."""
-    others = _OTHERS + 2 * listening  # One that was accepted waits for its place.
+    """Raise RLIMIT_NOFILE as far as needed and allowed, and return the number of descriptors left for connections."""
+    others = _OTHERS + 2 * listening  # Each listener may hold one accepted connection that waits for a slot.
     wanted, hard = others + 2 * _CONNECTIONS, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, max(wanted, hard)))
-    except ValueError:  # Nobody may raise it here.
+    except ValueError:  # The hard limit cannot be raised here.
         wanted = min(wanted, hard)
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     return max(wanted - others, 2)
@@ -151,11 +164,11 @@ def _listen(address: Address, forward: Forward, tree: Root, files: list[tuple[in
     if address.is_file:
         files.append(_bind_file(own, address.host, forward, tree))
     else:
-        # With udp the option shares the port, and who binds it last gets all. 53 may be shared with a dnsmasq.
+        # For UDP this shares the port, and the last socket bound gets all traffic. Port 53 may be shared with dnsmasq.
         if address.protocol == "tcp" or (address.protocol == "udp" and address.port in _PORTS_OF_ROOT):
             own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         own.bind(address.target)
-    if address.protocol == "tcp":  # Connections inherit it. A client that has vanished would keep its place for ever.
+    if address.protocol == "tcp":  # Inherited by connections. Otherwise a dead client holds its slot forever.
         own.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         own.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _SILENCE)
         own.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _SILENCE)
@@ -166,14 +179,17 @@ def _listen(address: Address, forward: Forward, tree: Root, files: list[tuple[in
 
 
 def _bind_file(own: socket.socket, path: str, forward: Forward, tree: Root) -> tuple[int, str]:
-    """Makes the file with its owner and mode at once: a container could put another one in its place before they were
-    set. Returns its directory and name. A socket of a former process is in the way, and goes; anything else stays."""
+    """Bind a Unix socket and return its directory descriptor and file name.
+
+    The file is created with its final owner and mode, because a container could replace it before a chown or chmod. A
+    stale socket is removed first; other file types are left alone.
+    """
     place = PurePosixPath("/", path)
     with tree.at(str(place.parent)) as found:
         folder = os.dup(found)
     umask = os.umask(0o777 & ~forward.mode) if forward.mode is not None else os.umask(0o022)
     try:
-        with tree.acting(forward.owner or (0, 0), folder):  # Whoever owns the file need not own the directory.
+        with tree.acting(forward.owner or (0, 0), folder):  # The file's owner may not own the directory.
             with suppress(FileNotFoundError):
                 if stat.S_ISSOCK(os.stat(place.name, dir_fd=folder, follow_symlinks=False).st_mode):
                     os.unlink(place.name, dir_fd=folder)
@@ -184,8 +200,10 @@ def _bind_file(own: socket.socket, path: str, forward: Forward, tree: Root) -> t
 
 
 def _remove_at_end(files: list[tuple[int, str]], writing: int) -> int:
-    """Goes on in a child, and removes the socket files when that has ended, which will have no right to. Returns a
-    pidfd of who waits for it."""
+    """Fork, and let the privileged parent remove the socket files after the child exits.
+
+    Returns only in the child, with a pidfd of the parent.
+    """
     waiting = os.pidfd_open(os.getpid())
     child = os.fork()
     if not child:
@@ -194,14 +212,17 @@ def _remove_at_end(files: list[tuple[int, str]], writing: int) -> int:
     _detach(writing, b"")
     os.waitpid(child, 0)
     for folder, name in files:
-        with suppress(OSError):  # The container was first.
+        with suppress(OSError):  # The container already removed it.
             os.unlink(name, dir_fd=folder)
     os._exit(0)
 
 
 def _give_up_rights(forward: Forward) -> None:
-    """Becomes who was asked for, else nobody. To a unix socket it comes as root, as with LXD, since who serves it may
-    look; of root's capabilities is left what reaches the sockets of others."""
+    """Drop privileges to the configured user, or to `nobody`.
+
+    By default, connections to Unix sockets are made as root, as in LXD, because the server may check peer credentials.
+    Only CAP_DAC_OVERRIDE is kept, to reach other users' socket files.
+    """
     targets = [address for address in forward.connect if address.protocol == "unix"]
     uid, gid = forward.drop or ((0, 0) if targets else _NOBODY)
     kept = _DAC_OVERRIDE if forward.drop is None and any(address.is_file for address in targets) else 0
@@ -213,7 +234,7 @@ def _give_up_rights(forward: Forward) -> None:
 
 
 def _detach(writing: int, words: bytes = b"ready") -> None:
-    """Holds nothing of the daemon's any more, and tells it `words`."""
+    """Redirect the standard streams to /dev/null, send `words` to the waiting parent and close the pipe."""
     nothing = os.open(os.devnull, os.O_RDWR)
     for standard in (0, 1, 2):
         os.dup2(nothing, standard)

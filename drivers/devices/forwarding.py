@@ -1,7 +1,8 @@
-"""The daemon's side of proxy devices: their processes are started, found again and ended.
+"""Start, find and stop the helper processes of proxy devices.
 
-Owns what the note of a process (`proxy.NAME.pid`: pid and start time) is good for; refuses to move bytes and to write
-the note (`forwarder.py` does, so that there is one whenever there is a process)."""
+Each process is identified by a file `proxy.NAME.pid` with its PID and start time. The helper writes that file itself,
+so that it exists whenever the process does.
+"""
 
 import select
 import signal
@@ -20,14 +21,18 @@ from lxdnode.drivers.runtime.reach import reach
 _MODULE = "lxdnode.drivers.devices.forwarder"
 _START_LIMIT = 20.0
 _STOP_LIMIT = 2000
-"""Milliseconds."""
+"""Milliseconds between SIGTERM and SIGKILL."""
 
 
 async def start(forward: Forward, init: Process) -> None:
-    """Starts the process of a proxy of the container of an `init`; it outlives the daemon. DriverError."""
+    """Start a proxy process for the container whose init process is `init`. It outlives the daemon.
+
+    Raises:
+        DriverError: The container has stopped or the proxy failed to start.
+    """
     started = await reach(init, start_time, init.pid)
-    if started is None or not init.alive:  # Afterwards, or that time could be another process's.
-        raise DriverError("the container has ended")
+    if started is None or not init.alive:  # Check afterwards, or the start time could be that of a reused PID.
+        raise DriverError("the container has stopped")
     command = (sys.executable, "-P", "-m", _MODULE, str(init.pid), str(started))
     text = msgspec.json.encode(forward, enc_hook=str)  # Too long for an argument, when there are many ports.
     output = await run(*command, stdin=text, timeout=scaled_timeout(_START_LIMIT), is_service=True)
@@ -37,7 +42,10 @@ async def start(forward: Forward, init: Process) -> None:
 
 
 def find(file: Path) -> Process | None:
-    """The process that a note tells of; None when it has gone. A power cut, or a full disk, leaves an empty note."""
+    """Return the proxy process named in a PID file, or None if it has exited.
+
+    The file may be empty after a power loss or on a full disk.
+    """
     try:
         pid, _, started = file.read_text().partition(" ")
     except FileNotFoundError:
@@ -46,7 +54,7 @@ def find(file: Path) -> Process | None:
 
 
 def stop(file: Path) -> None:
-    """Ends the process that a note tells of; nothing when it has gone already. Blocks for some milliseconds."""
+    """Stop the proxy process named in a PID file, if it is running, and delete the file. Blocks briefly."""
     process = find(file)
     if process is not None:
         process.signal(signal.SIGTERM)

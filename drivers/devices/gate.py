@@ -1,6 +1,8 @@
-"""Where a start waits for the daemon: liblxc has made a veth pair, and nothing of the container runs yet.
+"""Pause a container start until the daemon has secured its veth pairs.
 
-Owns the daemon's side of the two pipes (`configure.py` has liblxc's); refuses to know what a guard is (`links.py`)."""
+After creating each pair, and before any container code runs, liblxc runs a hook that waits for the daemon on two FIFOs.
+This module implements the daemon's side.
+"""
 
 import os
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -16,30 +18,35 @@ from lxdnode.drivers.network import openvswitch
 from lxdnode.drivers.runtime.configure import Configuration, Nic
 
 _LINE = 32
-"""Bytes that hold a pid, which is written at once."""
+"""Bytes to read for a PID, which is written atomically."""
 
 
 @asynccontextmanager
 async def attended(configuration: Configuration) -> AsyncIterator[None]:
-    """Guards each pair that liblxc makes for a start in the block, or puts the host's interface in its place.
-    DriverError with the reason when that fails: the start has failed then, as it does without this block, and liblxc
-    has removed the pair."""
+    """Serve the start barrier while the `async with` block starts a container.
+
+    Each veth pair that liblxc creates is secured, or replaced by the physical NIC that it stands in for. A start
+    outside this block fails.
+
+    Raises:
+        DriverError: A pair could not be prepared. The start has failed and liblxc has removed the pair.
+    """
     pairs = [part for part in configuration.parts if isinstance(part, Nic) and part.starts_as_pair]
-    failures: list[Exception] = []  # The first is the cause.
+    failures: list[Exception] = []  # The first failure is the root cause.
 
     async def attend(made: FileIO, guarded: FileIO) -> None:
-        with guarded:  # Who still waits then reads its end, and fails.
+        with guarded:  # A hook that is still waiting then reads EOF and fails.
             try:
                 await _admit_all(pairs, made, guarded)
             except (DriverError, OSError) as error:
-                failures.append(DriverError(f"Container {configuration.name} cannot be started: {error}"))
+                failures.append(DriverError(f"Failed to start container {configuration.name}: {error}"))
 
     with _pipe(configuration.gate[0]) as made, _pipe(configuration.gate[1]) as guarded:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(attend, made, guarded)
             try:
                 yield
-            except Exception as error:  # The nursery would make a group of it.
+            except Exception as error:  # Keep the nursery from wrapping it in an ExceptionGroup.
                 failures.append(error)
             nursery.cancel_scope.cancel()
     if failures:
@@ -47,7 +54,7 @@ async def attended(configuration: Configuration) -> AsyncIterator[None]:
 
 
 async def _admit_all(pairs: Iterable[Nic], made: FileIO, guarded: FileIO) -> None:
-    """liblxc makes them in the order of its configuration."""
+    """Prepare each veth pair as liblxc creates it, which is in configuration order."""
     for nic in pairs:
         await trio.lowlevel.wait_readable(made)
         await trio.to_thread.run_sync(_admit, nic, made.read(_LINE), guarded)
@@ -55,10 +62,11 @@ async def _admit_all(pairs: Iterable[Nic], made: FileIO, guarded: FileIO) -> Non
 
 def _admit(nic: Nic, init: bytes, guarded: FileIO) -> None:
     if nic.type == "phys":
-        with open(f"/proc/{int(init)}/ns/net", "rb") as network:  # Its monitor waits for us, and reaps nothing.
+        # The PID is stable: the monitor is waiting for us and reaps nothing.
+        with open(f"/proc/{int(init)}/ns/net", "rb") as network:
             links.exchange(nic, network.fileno())
     elif nic.filtered:
-        links.rejoin(nic)  # Guards it too. liblxc has made it a port like any other.
+        links.rejoin(nic)  # Also secures the port, which liblxc added with default settings.
     else:
         links.guard(nic)
     if nic.on_switch:
@@ -68,7 +76,7 @@ def _admit(nic: Nic, init: bytes, guarded: FileIO) -> None:
 
 @contextmanager
 def _pipe(path: Path) -> Iterator[FileIO]:
-    """A new one: what an earlier start has left may still have the old one open."""
+    """Create and open a new FIFO. Processes of an earlier start may still have the old one open."""
     path.unlink(missing_ok=True)
     os.mkfifo(path, 0o600)
     try:

@@ -1,6 +1,4 @@
-"""Graphics cards (spec/config-keys.md 6, "gpu"): the nodes of all cards that match, or of all that there are.
-
-Owns what matches on the host; refuses to make nodes (`unix.py` does)."""
+"""The `gpu` device type: passes the device nodes of all matching GPUs to a container."""
 
 import os
 import re
@@ -20,7 +18,7 @@ _DEV = Path("/dev")
 
 @dataclass(frozen=True)
 class _Card:
-    """A graphics card: its PCI address and ids, and its nodes in /dev/dri."""
+    """A GPU with its PCI address, vendor and product IDs, and device nodes in /dev/dri."""
 
     pci: str
     vendor: str
@@ -34,7 +32,7 @@ class _Card:
         return not device.get("id") or device["id"] in self._numbers()
 
     def _numbers(self) -> list[str]:
-        """The minor numbers of its card nodes, as LXD counts cards."""
+        """Return the minor numbers of the GPU's `cardN` nodes, which LXD uses as GPU IDs."""
         return [str(os.minor(node.stat().st_rdev)) for node in self.nodes if node.name.startswith("card")]
 
 
@@ -67,14 +65,14 @@ def _cards() -> Iterator[_Card]:
         entries = sorted(_DEV / "dri" / entry.name for entry in device.glob("drm/*"))
         nodes = tuple(
             node for node in entries if node.exists()
-        )  # `controlD64` is a name of old kernels without a node.
+        )  # Old kernels list `controlD64`, which has no device node.
         if nodes:
             vendor, product = ((device / name).read_text().strip().removeprefix("0x") for name in ("vendor", "device"))
             yield _Card(device.name, vendor, product, nodes)
 
 
 def _nvidia_node(card: _Card) -> Path:
-    """/dev/nvidiaN of a card: N is the driver's word, or there is only one."""
+    """Return a GPU's /dev/nvidiaN node: the one that the driver reports, or else the only one present."""
     information = _NVIDIA_CARDS / card.pci / "information"
     if information.exists():
         minor = re.search(r"^Device Minor:\s*(\d+)", information.read_text(), re.MULTILINE)
@@ -92,10 +90,10 @@ def _nvidia_number(node: Path) -> str | None:
 
 
 _KEYS = (
-    Key("vendorid", doc="Four hexadecimal digits"),
-    Key("productid", doc="Four hexadecimal digits"),
-    Key("id", doc="The number of the card: the minor of its node cardN"),
-    Key("pci", doc="The address of the card"),
+    Key("vendorid", doc="PCI vendor ID (four hexadecimal digits)"),
+    Key("productid", doc="PCI product ID (four hexadecimal digits)"),
+    Key("id", doc="GPU ID: the minor number of its cardN device node"),
+    Key("pci", doc="PCI address of the GPU"),
     *OWNER_KEYS,
 )
 GPU = DeviceType("gpu", _KEYS, _check, _start)

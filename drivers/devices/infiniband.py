@@ -1,7 +1,4 @@
-"""InfiniBand interfaces (spec/config-keys.md 6, "infiniband"): one of the host, or a virtual function of it, with the
-nodes by which programs use the card without the kernel.
-
-Owns which nodes belong to an interface, and the form of its address; refuses to make nodes (`unix.py` does)."""
+"""The `infiniband` device type: a host interface or virtual function, plus its RDMA device nodes."""
 
 import re
 from collections.abc import Iterator
@@ -33,7 +30,7 @@ def _check(device: Device) -> None:
 
 
 def _start(plug: Plug) -> list[Part]:
-    """The interface itself, with the address that it is to have, and its nodes."""
+    """Allocate the InfiniBand interface, set its address, and return it with its device nodes."""
     parent = plug.entry["parent"]
     if not links.exists(parent):
         raise DriverError(f"Missing parent '{parent}' for nic '{plug.name}'")
@@ -52,13 +49,13 @@ def _start(plug: Plug) -> list[Part]:
 
 
 def complete(hwaddr: str, present: str) -> str:
-    """An address of 20 bytes: one of 8 is the end of it, and the rest says where the interface is."""
+    """Expand an 8-byte InfiniBand address to 20 bytes, taking the prefix from the current address `present`."""
     words = hwaddr.split(":")
     return ":".join([*present.split(":")[: _LENGTH - len(words)], *words])
 
 
 def find_nodes(interface: Path) -> Iterator[Path]:
-    """The nodes of an interface's hardware, and of its port there. Newer kernels have no `ucm`."""
+    """Yield the device nodes of an InfiniBand interface's adapter and port. Newer kernels have no `ucm` node."""
     device, port = interface / "device", int((interface / "dev_port").read_text()) + 1
     for entry in sorted([*device.glob("infiniband_verbs/uverbs*"), *device.glob("infiniband_cm/ucm*")]):
         yield _NODES / entry.name
@@ -69,9 +66,9 @@ def find_nodes(interface: Path) -> Iterator[Path]:
 
 _KEYS = (
     Key("nictype", doc="physical or sriov"),
-    Key("parent", doc="The host's interface"),
+    Key("parent", doc="Name of the host interface"),
     Key("name", doc="Name inside the container"),
-    Key("hwaddr", doc="Its 20 bytes, or the last 8"),
+    Key("hwaddr", doc="Hardware address: all 20 bytes or the last 8"),
     Key("mtu"),
 )
 INFINIBAND = DeviceType("infiniband", _KEYS, _check, _start)

@@ -1,7 +1,8 @@
-"""What the host keeps for the devices of one container, as `KIND.NAME.PATH`: nodes, mounts, processes, rules, VLANs and
-interfaces of cards.
+"""Remove the host-side resources of a container's devices.
 
-Owns their removal, when the device or the container is no more; refuses to make them (each type does)."""
+Device nodes, mounts, proxy processes, nftables tables, VLANs and SR-IOV interfaces are each tracked by a file named
+`KIND.NAME.PATH`.
+"""
 
 import errno
 from collections.abc import Iterator
@@ -14,9 +15,9 @@ from lxdnode.drivers.host import detached, mountinfo
 
 
 def remove(directory: Path, device: str | None = None) -> None:
-    """Removes what is kept for a device, or for all of them. Blocks."""
+    """Remove the host-side resources of one device, or of all devices if `device` is None. Blocks."""
     unmount(directory, device)
-    # Connections end last: until its table has gone, a proxy takes new ones.
+    # Flush conntrack last: a NAT proxy accepts new connections until its table is removed.
     for path in sorted(_kept(directory, device), key=lambda path: path.name.startswith(f"{flows.KIND}.")):
         if path.name.startswith("proxy."):
             forwarding.stop(path)
@@ -33,8 +34,11 @@ def remove(directory: Path, device: str | None = None) -> None:
 
 
 def unmount(directory: Path, device: str | None = None) -> None:
-    """Removes the mounts among it. DriverError when a directory stays: who removed it with its files would remove those
-    of a disk. Blocks."""
+    """Unmount and remove the host-side mount points of one device, or of all devices. Blocks.
+
+    Raises:
+        DriverError: A mount point remains. Deleting `directory` recursively would then delete the disk's files.
+    """
     for path in _kept(directory, device):
         detached.take_away(path)
         try:
@@ -44,18 +48,21 @@ def unmount(directory: Path, device: str | None = None) -> None:
                 path.unlink(missing_ok=True)
         except OSError as error:
             if error.errno != errno.EBUSY or _is_mounted(path):
-                raise DriverError(f"{path} cannot be removed: {error.strerror}") from None
+                raise DriverError(f"Failed to remove {path}: {error.strerror}") from None
 
 
 def _is_mounted(path: Path) -> bool:
-    """A mount point is also busy while a recursive disk of another container has a copy of its mount. It is empty
-    then, and stays."""
+    """Return whether a path is a mount point on the host.
+
+    EBUSY does not prove that: another container's recursive disk may hold a copy of the mount. The directory is then
+    empty and is left in place.
+    """
     real = path.resolve()
     return any(point == real for point, _source in mountinfo.mounts())
 
 
 def _kept(directory: Path, device: str | None) -> Iterator[Path]:
-    """What bears such a name, of whatever kind: no note of the container itself has two dots."""
+    """Yield the device files named `KIND.NAME.PATH`. The container's own state files never contain two dots."""
     for path in directory.iterdir() if directory.is_dir() else ():
         _kind, _, rest = path.name.partition(".")
         if "." in rest and (device is None or rest.startswith(mark(device) + ".")):

@@ -1,7 +1,8 @@
-"""Interfaces of the host that containers get whole: how each is known again, and how it comes back.
+"""Track physical NICs that are passed to containers, and return them to the host.
 
-Owns a note for each, among what the host keeps for its container; refuses to put one in (`links.py` does). As a program
-it is liblxc's hook `stop` (`configure.py`), which needs no daemon. Functions block."""
+Each NIC has a state file in the container's device directory. Run as a program, this module is liblxc's `stop` hook and
+works without the daemon. All functions block.
+"""
 
 import os
 import secrets
@@ -23,8 +24,11 @@ _BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 
 def prepare(nic: Nic, note: Path) -> Nic:
-    """The nic with all that brings its `link` back, which may have been given by a further name; noted in a file. A
-    wireless one gets no token: it moves only with its radio, which liblxc knows how to do."""
+    """Record what is needed to restore a physical NIC in the file `note`, and return the NIC with that data.
+
+    An alternative name in `link` is resolved to the primary name. Wireless interfaces get no token, because they can
+    only move together with their radio, which liblxc handles.
+    """
     index = socket.if_nametoindex(nic.link)
     name = socket.if_indextoname(index)
     with _listed() as folder:
@@ -43,14 +47,17 @@ def prepare(nic: Nic, note: Path) -> Nic:
 
 
 def token(name: str) -> str:
-    """What tells an interface in the network of the calling thread from all others, wherever it goes and whatever root
-    inside does to it: the number of its entry in sysfs, which the kernel gives once in a boot."""
+    """Return a tamper-proof identifier of an interface in the calling thread's network namespace.
+
+    It consists of the boot ID and the interface's sysfs inode number, which is unique per boot and survives renames and
+    namespace moves.
+    """
     with _listed() as folder:
         return f"{_BOOT.read_text().strip()} {(folder / name).lstat().st_ino}"
 
 
 def _find(nic: Nic) -> int:
-    """The number of the host's interface in the network of the calling thread; 0 if it is not there."""
+    """Return the index of a physical NIC in the calling thread's network namespace, or 0 if it is not there."""
     boot, _, inode = nic.token.partition(" ")
     if boot != _BOOT.read_text().strip():
         return 0
@@ -62,7 +69,7 @@ def _find(nic: Nic) -> int:
 
 @contextmanager
 def _listed() -> Iterator[Path]:
-    """The interfaces in the network of the calling thread. /sys shows those of the one in which it was mounted."""
+    """Yield `class/net` of a new sysfs mount. /sys shows the namespace it was mounted in, not the calling thread's."""
     tree = detached.new("sysfs")
     try:
         yield Path(f"/proc/self/fd/{tree}/class/net")
@@ -71,13 +78,21 @@ def _listed() -> Iterator[Path]:
 
 
 def take_back(nic: Nic, namespace: str) -> None:
-    """Brings the host's interface from a network (`/proc/4711/ns/net`), if it is there; `restore` is to follow. It goes
-    by an empty one, out of the reach of root inside: what that has put in its place at the last moment ends there.
-    OSError."""
+    """Move a physical NIC from a network namespace back to the host, if it is there. Call `restore` afterwards.
+
+    The NIC passes through an empty namespace that container root cannot reach. An interface that was swapped in at the
+    last moment is destroyed there.
+
+    Args:
+        namespace: Path of the namespace, such as `/proc/4711/ns/net`.
+
+    Raises:
+        OSError: The interface could not be moved.
+    """
     with open("/proc/thread-self/ns/net") as home, network_namespace(namespace):
         if not (index := _find(nic)):
             return
-        netlink.remove_names(index)  # With one that the other network has too it would not go there.
+        netlink.remove_names(index)  # The move fails if an alternative name exists in the target namespace.
         with netlink.empty_network() as between:
             try:
                 with network_namespace(namespace):
@@ -89,29 +104,35 @@ def take_back(nic: Nic, namespace: str) -> None:
 
 
 def restore(nic: Nic) -> None:
-    """Makes the host's interface what it was, if it is on the host, whoever has brought it. DriverError."""
+    """Restore a physical NIC's original name and settings, if it is back on the host.
+
+    Raises:
+        DriverError: The kernel rejected a setting.
+    """
     try:
         if index := _find(nic):
             _reset(nic, index)
     except OSError as error:
-        raise DriverError(f"Interface {nic.link} is not as it was before {nic.name}: {error.strerror}") from None
+        raise DriverError(
+            f"Failed to restore interface {nic.link} after its use as {nic.name}: {error.strerror}"
+        ) from None
 
 
 def _reset(nic: Nic, index: int) -> None:
     if nic.names is not None:
         netlink.remove_names(index, nic.names)
         for name in nic.names:
-            with suppress(FileExistsError):  # It has it, or another one has by now.
+            with suppress(FileExistsError):  # This or another interface already has the name.
                 netlink.add_name(index, name)
     if nic.before:
         netlink.reset(index, nic.link, nic.before.hwaddr, nic.before.mtu, is_up=nic.before.is_up)
-    else:  # The note of its card has the rest.
+    else:  # The SR-IOV state file has the remaining settings.
         netlink.reset(index, nic.link)
-    netlink.apply_settings(index, nic.settings)  # Last: root inside can have one of them refused.
+    netlink.apply_settings(index, nic.settings)  # Last, because container root can cause one of these to fail.
 
 
 def _take_back_all(directory: Path, namespace: str) -> None:
-    """What fails is tried again by the daemon, which tells of it."""
+    """Return all of a container's physical NICs to the host. The daemon retries and reports failures."""
     for note in directory.glob(f"{LENT}.*"):
         with suppress(DriverError, OSError, msgspec.DecodeError):
             nic = msgspec.json.decode(note.read_bytes(), type=Nic)

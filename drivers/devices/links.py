@@ -1,7 +1,8 @@
-"""Network interfaces of running containers: put in, taken out, and limited.
+"""Attach, detach and rate-limit the network interfaces of running containers.
 
-Owns what LXC does by itself at a start, for a container that runs already; refuses to know nic types (`nic.py` does).
-Functions block for some milliseconds, those of `limit` apart: call them from a worker thread."""
+This does for a running container what LXC does at start. All functions except `limit` block for a few milliseconds and
+must be called from a worker thread.
+"""
 
 import errno
 import os
@@ -27,12 +28,11 @@ from lxdnode.drivers.runtime.netlink import WHOLE, Interface, Kernel, network_na
 from lxdnode.drivers.runtime.process import Process
 
 _POLICER = "49152"
-"""Its place among the filters of an interface: behind that of `ports.guard`, and where the kernel put it for former
-releases."""
+"""Priority of the tc policer: after the filter of `ports.guard`, and the same as in earlier releases."""
 
 
 def exists(interface: str) -> bool:
-    """Whether this host has an interface. Not by /sys: what is mounted there may show another network namespace."""
+    """Return whether the host has an interface. Does not use /sys, which may show another network namespace."""
     try:
         socket.if_nametoindex(interface)
     except OSError:
@@ -41,7 +41,12 @@ def exists(interface: str) -> bool:
 
 
 def attach(nic: Nic, init: Process) -> None:
-    """Puts an interface into the container of an `init` and brings it up. DriverError, OSError; nothing is left."""
+    """Add an interface to a running container and bring it up.
+
+    Raises:
+        DriverError: The interface could not be added. Changes are rolled back.
+        OSError: A system call failed, for example because init has exited.
+    """
     with namespace_of(init, "net") as network:
         _attach(nic, init, network)
 
@@ -50,26 +55,32 @@ def _attach(nic: Nic, init: Process, network: int) -> None:
     try:
         with _kernel() as kernel:
             _MAKERS[nic.type](kernel, nic, network)
-    except NetlinkError as error:  # Nothing was made: what bears one of its names is another's.
-        raise DriverError(f"Interface {nic.name} cannot be added: {error.args[-1]}") from None
+    except NetlinkError as error:  # Nothing to roll back: an interface with either name is not ours.
+        raise DriverError(f"Failed to add interface {nic.name}: {error.args[-1]}") from None
     try:
         _bring_up(nic, init, network)
-    except (NetlinkError, DriverError, OSError) as error:  # Root inside may have renamed it by now.
+    except (NetlinkError, DriverError, OSError) as error:  # Container root may already have renamed it.
         with suppress(DriverError):
             detach(nic, _file(network))
-        raise DriverError(f"Interface {nic.name} cannot be added: {error.args[-1]}") from None
+        raise DriverError(f"Failed to add interface {nic.name}: {error.args[-1]}") from None
 
 
 def make_waiting(nic: Nic) -> str:
-    """Makes a veth pair for a container that does not run yet; returns the name under which the end inside waits on the
-    host. Blocks. DriverError; `detach` takes it back."""
+    """Create a veth pair for a container that is not running yet. Blocks. `detach` removes the pair.
+
+    Returns:
+        The temporary name of the container's end, which stays on the host for now.
+
+    Raises:
+        DriverError: The pair could not be created.
+    """
     end = f"in{secrets.token_hex(4)}"
     try:
         with _kernel() as kernel:
             _add_pair(kernel, nic, ifname=end)
             _connect(kernel, nic)
     except NetlinkError as error:
-        raise DriverError(f"Interface {nic.name} cannot be made: {error.args[-1]}") from None
+        raise DriverError(f"Failed to create interface {nic.name}: {error.args[-1]}") from None
     return end
 
 
@@ -79,7 +90,7 @@ def _bring_up(nic: Nic, init: Process, network: int) -> None:
             _connect(kernel, nic)
         complete(nic, init)
     with _inside(_file(network)) as inside:
-        # Not by `if_nametoindex`: for a name that has just gone it has the kernel load the module of that name.
+        # Avoid `if_nametoindex`: for a missing interface, it makes the kernel load the module of that name.
         if not (found := inside.link_lookup(ifname=nic.name)):
             raise DriverError("it was renamed or removed in the container")
         inside.link("set", index=found[0], state="up")
@@ -97,7 +108,7 @@ def _add_pair(kernel: Any, nic: Nic, **end: object) -> None:
 
 
 def _mtu_of(kernel: Any, bridge: str) -> int | None:
-    """That of the bridge, as LXC does it at a start: larger packets would be lost there."""
+    """Return a bridge's MTU, which veth pairs inherit as in LXC. The bridge would drop larger packets."""
     if not bridge:
         return None
     (link,) = kernel.get_links(socket.if_nametoindex(bridge))
@@ -105,13 +116,19 @@ def _mtu_of(kernel: Any, bridge: str) -> int | None:
 
 
 def guard(nic: Nic) -> None:
-    """Keeps the container from the host at the host's end of a veth pair, whoever has made that. DriverError."""
+    """Protect the host from the container on the host end of a veth pair.
+
+    Ignores router advertisements and ICMP redirects, and adds the ingress filter if the NIC is bridged.
+
+    Raises:
+        DriverError: A setting could not be applied.
+    """
     try:
         ports.heed_no_router(nic.host_name)
         if nic.link:
             ports.guard(nic.host_name)
     except OSError as error:
-        raise DriverError(f"Interface {nic.host_name} cannot be guarded: {explain(error)}") from None
+        raise DriverError(f"Failed to secure interface {nic.host_name}: {explain(error)}") from None
 
 
 def _connect(kernel: Any, nic: Nic) -> None:
@@ -123,17 +140,27 @@ def _connect(kernel: Any, nic: Nic) -> None:
 
 
 def complete(nic: Nic, init: Process) -> None:
-    """Sets what LXC does not set at a start on an interface of the container of an `init`. DriverError."""
+    """Disable checksum offload on a container's interface if it is on a userspace Open vSwitch bridge.
+
+    Raises:
+        DriverError: The setting could not be changed.
+    """
     if nic.on_switch and openvswitch.is_in_process(nic.link):
         try:
             with namespace_of(init, "net") as network, network_namespace(_file(network)):
                 openvswitch.send_checksums(nic.name)
         except OSError as error:
-            raise DriverError(f"Interface {nic.name} may lose packets: {error.strerror}") from None
+            raise DriverError(
+                f"Failed to disable checksum offload on interface {nic.name}, which may lose packets: {error.strerror}"
+            ) from None
 
 
 def find_alone(nics: Iterable[Nic], interfaces: Mapping[str, Interface]) -> list[Nic]:
-    """Those of some veth pairs whose end on the host is in no bridge, though theirs is there. DriverError."""
+    """Return the NICs whose host end is not attached to any bridge although their parent bridge exists.
+
+    Raises:
+        DriverError: Open vSwitch could not be queried.
+    """
     ends = [(nic, interfaces[nic.host_name]) for nic in nics if {nic.host_name, nic.link} <= interfaces.keys()]
     alone = [nic for nic, end in ends if not end.master]
     unseen = {bridge for bridge in {nic.link for nic in alone} if openvswitch.is_in_process(bridge)}
@@ -142,18 +169,29 @@ def find_alone(nics: Iterable[Nic], interfaces: Mapping[str, Interface]) -> list
 
 
 def rejoin(nic: Nic) -> None:
-    """Guards the host's end of a veth pair and puts it into its bridge again: one that was made anew, or one in which
-    liblxc has put it without `filtered`. DriverError."""
+    """Secure the host end of a veth pair and attach it to its bridge again.
+
+    Needed after the bridge was recreated, or after liblxc attached the port without the `filtered` settings.
+
+    Raises:
+        DriverError: The interface could not be attached.
+    """
     try:
-        guard(nic)  # Its former bridge may have been one of Open vSwitch.
+        guard(nic)  # The previous bridge may have been an Open vSwitch bridge.
         with _kernel() as kernel:
             ports.join(kernel, nic.link, nic.host_name, nic.vlan, filtered=nic.filtered)
     except (NetlinkError, OSError) as error:
-        raise DriverError(f"Interface {nic.host_name} does not go into {nic.link}: {error.args[-1]}") from None
+        raise DriverError(
+            f"Failed to attach interface {nic.host_name} to bridge {nic.link}: {error.args[-1]}"
+        ) from None
 
 
 def set_filtered(nic: Nic) -> None:
-    """Apply a change of `filtered` to the bridge port of a veth pair. DriverError."""
+    """Apply a change of `filtered` to the bridge port of a veth pair.
+
+    Raises:
+        DriverError: The port could not be changed.
+    """
     try:
         with _kernel() as kernel:
             ports.set_filtered(kernel, nic.host_name, nic.filtered)
@@ -189,7 +227,7 @@ def _move_in(kernel: Any, nic: Nic, network: int) -> None:
         kernel.link("set", index=index, state="down")
         for key, value in changed.items():
             kernel.link("set", index=index, **{key: value})
-        # At once: the host may have another interface of the name that this one gets inside.
+        # Rename and move in one request: the new name may already exist on the host.
         kernel.link("set", index=index, ifname=nic.name, net_ns_fd=network)
     except NetlinkError:
         for key, value in was.items():
@@ -199,8 +237,17 @@ def _move_in(kernel: Any, nic: Nic, network: int) -> None:
 
 
 def exchange(nic: Nic, network: int) -> None:
-    """Puts the host's interface in the place of the pair that liblxc has made for it, in a container that starts in a
-    `network` namespace. liblxc finds it by the name of that pair's end, and sets it up. DriverError, OSError."""
+    """Replace liblxc's placeholder veth pair with the physical NIC while a container starts.
+
+    The NIC takes the name of the pair's container end, so liblxc finds and configures it.
+
+    Args:
+        network: Descriptor of the container's network namespace.
+
+    Raises:
+        DriverError: The NIC could not be moved.
+        OSError: The namespace or the placeholder is not accessible.
+    """
     peer = netlink.own_interfaces()[nic.host_name].peer
     with network_namespace(_file(network)):
         name = socket.if_indextoname(peer)
@@ -209,7 +256,7 @@ def exchange(nic: Nic, network: int) -> None:
         with _kernel() as kernel:
             _move_in(kernel, msgspec.structs.replace(nic, name=name), network)
     except NetlinkError as error:
-        raise DriverError(f"Interface {nic.name} cannot be added: {error.args[-1]}") from None
+        raise DriverError(f"Failed to add interface {nic.name}: {error.args[-1]}") from None
 
 
 _MAKERS = {"veth": _make_pair, "macvlan": _make_macvlan, "phys": _move_in}
@@ -220,17 +267,23 @@ def _file(network: int) -> str:
 
 
 def take_out(nic: Nic, init: Process) -> None:
-    """As `detach`, from the container of an `init`. A pair goes by its end on the host, whatever init does."""
+    """Remove an interface from a running container. A veth pair is deleted from the host side, independently of init."""
     try:
         with nullcontext() if nic.type == "veth" else namespace_of(init, "net") as network:
             detach(nic, "" if network is None else _file(network))
     except OSError as error:
-        raise DriverError(f"Interface {nic.name} cannot be removed: {error.strerror}") from None
+        raise DriverError(f"Failed to remove interface {nic.name}: {error.strerror}") from None
 
 
 def detach(nic: Nic, namespace: str) -> None:
-    """Takes an interface out of a network namespace (`/proc/4711/ns/net`); one of the host's own comes back as it was.
-    Nothing when it has gone already. DriverError."""
+    """Remove an interface from a network namespace, if it is still there. A physical NIC is restored on the host.
+
+    Args:
+        namespace: Path of the namespace, such as `/proc/4711/ns/net`.
+
+    Raises:
+        DriverError: The interface could not be removed or restored.
+    """
     try:
         if nic.type == "veth":
             if exists(nic.host_name):
@@ -246,19 +299,26 @@ def detach(nic: Nic, namespace: str) -> None:
                 for index in inside.link_lookup(ifname=nic.name):
                     inside.link("del", index=index)
     except (NetlinkError, OSError) as error:
-        raise DriverError(f"Interface {nic.name} cannot be removed: {error.args[-1]}") from None
+        raise DriverError(f"Failed to remove interface {nic.name}: {error.args[-1]}") from None
     restore(nic)
 
 
 def restore(nic: Nic) -> None:
-    """Makes an interface of the host what it was before a container had it, if it is back. DriverError."""
+    """Clean up after a NIC has left its container: restore a physical NIC or remove an Open vSwitch port.
+
+    Raises:
+        DriverError: The cleanup failed.
+    """
     _forget_port(nic)
     if nic.type == "phys":
         lending.restore(nic if nic.token else _guess_on_host(nic))
 
 
 def _guess_on_host(nic: Nic) -> Nic:
-    """A nic with the token that it lacks, if its interface is back. Removes what liblxc has brought in its place."""
+    """Identify a physical NIC without a token on the host and return it with one.
+
+    Deletes any impostor interface that liblxc moved to the host instead.
+    """
     try:
         with _kernel() as kernel:
             for link in list(kernel.get_links(ext_mask=WHOLE)):
@@ -267,29 +327,41 @@ def _guess_on_host(nic: Nic) -> Nic:
                 elif nic.identity and returned.is_false(link, nic):
                     kernel.link("del", index=link["index"])
     except NetlinkError as error:
-        raise DriverError(f"A false interface {nic.link} cannot be removed: {error.args[-1]}") from None
+        raise DriverError(
+            f"Failed to remove the interface that the container substituted for {nic.link}: {error.args[-1]}"
+        ) from None
     return nic
 
 
 def _guess_inside(nic: Nic, namespace: str) -> Nic:
-    """The same if it is in a container's network. DriverError when another one there is like it."""
+    """Identify a physical NIC without a token in a container's network namespace and return it with one.
+
+    Raises:
+        DriverError: More than one interface matches.
+    """
     with open("/proc/thread-self/ns/net") as home, _inside(namespace) as inside:
         host = inside.get_netnsid(fd=home.fileno())["nsid"]
         joined = (link for link in inside.get_links(ext_mask=WHOLE) if _is_joined(link, host))
         found = [link["index"] for link in joined if returned.identity(link) == nic.identity]
         if len(found) > 1:
-            raise DriverError(f"Interface {nic.link} stays in the container: another one there cannot be told from it")
+            raise DriverError(
+                f"Cannot move interface {nic.link} back to the host: the container has an indistinguishable interface"
+            )
         return msgspec.structs.replace(nic, token=lending.token(socket.if_indextoname(found[0]))) if found else nic
 
 
 def _forget_port(nic: Nic) -> None:
-    """Open vSwitch remembers a port whose interface has gone."""
+    """Remove a NIC's Open vSwitch port, which would otherwise outlive the interface."""
     if nic.type == "veth" and nic.link and openvswitch.is_switch(nic.link):
         openvswitch.remove_port(nic.link, nic.host_name)
 
 
 def describe(plug: Plug, nic: Nic, *, is_card: bool) -> Nic:
-    """A nic that is the host's `link` itself, with how that is now. `is_card`: `cards.py` has noted address and MTU."""
+    """Save the current state of a physical NIC, and return the NIC with that state.
+
+    Args:
+        is_card: Whether the SR-IOV code has already saved the address and MTU.
+    """
     with _kernel() as kernel:
         (link,) = kernel.get_links(socket.if_nametoindex(nic.link))
     before = None if is_card else Own(link.get_attr("IFLA_ADDRESS"), link.get_attr("IFLA_MTU"), link["state"] == "up")
@@ -298,13 +370,15 @@ def describe(plug: Plug, nic: Nic, *, is_card: bool) -> Nic:
 
 
 def _is_joined(link: Any, network: int | None) -> bool:
-    """Whether what an interface stands upon, or its peer, is in a certain network (None: in its own). Hardware has
-    neither."""
+    """Return whether an interface's parent or peer is in the namespace with ID `network` (None for its own).
+
+    Always true for hardware interfaces, which have neither.
+    """
     return link.get_attr("IFLA_LINK") is None or link.get_attr("IFLA_LINK_NETNSID") == network
 
 
 def find_vlan(parent: str, number: int) -> str | None:
-    """The host's interface for a VLAN of `parent`, if there is one."""
+    """Return the name of the host's VLAN interface on `parent` with the given ID, or None."""
     with _kernel() as kernel:
         above = socket.if_nametoindex(parent)
         for link in kernel.get_links(kind="vlan"):
@@ -316,7 +390,11 @@ def find_vlan(parent: str, number: int) -> str | None:
 
 
 def make_vlan(parent: str, number: int) -> str:
-    """Makes the interface `PARENT.NUMBER`, and returns its name. DriverError."""
+    """Create the VLAN interface `PARENT.NUMBER` and return its name.
+
+    Raises:
+        DriverError: The interface could not be created.
+    """
     name = f"{parent}.{number}"
     try:
         with _kernel() as kernel:
@@ -324,35 +402,43 @@ def make_vlan(parent: str, number: int) -> str:
             Path(f"/proc/sys/net/ipv6/conf/{name}/disable_ipv6").write_text("1")
             kernel.link("set", index=socket.if_nametoindex(name), state="up")
     except NetlinkError as error:
-        raise DriverError(f"VLAN {number} of {parent} cannot be made: {error.args[-1]}") from None
+        raise DriverError(f"Failed to create VLAN {number} on {parent}: {error.args[-1]}") from None
     return name
 
 
 def has_address(interface: str) -> bool:
-    """Whether an interface of this host has an IP address, other than those that the kernel gives each one."""
+    """Return whether a host interface has an IP address of global scope."""
     with _kernel() as kernel:
         return any(any(kernel.get_addr(index=index, scope=0)) for index in kernel.link_lookup(ifname=interface))
 
 
 def remove(interface: str) -> None:
-    """Removes an interface of the host; nothing when it has gone. DriverError."""
+    """Delete a host interface if it exists.
+
+    Raises:
+        DriverError: The interface could not be deleted.
+    """
     try:
         with _kernel() as kernel:
             for index in kernel.link_lookup(ifname=interface):
                 kernel.link("del", index=index)
     except NetlinkError as error:
-        raise DriverError(f"Interface {interface} cannot be removed: {error.args[-1]}") from None
+        raise DriverError(f"Failed to remove interface {interface}: {error.args[-1]}") from None
 
 
 async def limit(interface: str, ingress: int, egress: int) -> None:
-    """Limits what goes through the host's end of a veth pair, in bits per second of the container's view; 0 is no
-    limit. DriverError.
+    """Set bandwidth limits on the host end of a veth pair, using a tc HTB class and a policer.
 
-    By `tc`, whose words are those of the rule (spec/config-keys.md 6): a class of htb towards the container, a policer
-    for what comes from it."""
+    Args:
+        ingress: Bits per second to the container, or 0 for no limit.
+        egress: Bits per second from the container, or 0 for no limit.
+
+    Raises:
+        DriverError: tc failed.
+    """
     policer = ("dev", interface, "parent", "ffff:0", "protocol", "all", "pref", _POLICER)
     for words in (("qdisc", "del", "dev", interface, "root"), ("filter", "del", *policer)):
-        with suppress(DriverError):  # There is none as a rule.
+        with suppress(DriverError):  # Usually no limit is set.
             await _tc(*words)
     try:
         if ingress:
@@ -365,7 +451,7 @@ async def limit(interface: str, ingress: int, egress: int) -> None:
             police = ("police", "rate", f"{egress}bit", "burst", "1024k", "mtu", "64kb", "drop")
             await _tc("filter", "add", *policer, *match, *police)
     except DriverError as error:
-        raise DriverError(f"Limits of {interface} cannot be set: {error}") from None
+        raise DriverError(f"Failed to set bandwidth limits on {interface}: {error}") from None
 
 
 async def _tc(*words: str) -> None:
@@ -380,6 +466,9 @@ def _kernel() -> Iterator[Any]:
 
 @contextmanager
 def _inside(namespace: str) -> Iterator[Any]:
-    """As `_kernel`, in the network of a container. By a socket of ours: pyroute2 does not ask who has answered."""
+    """Open a netlink connection in a container's network namespace.
+
+    Uses our own socket class, because pyroute2 does not verify that replies come from the kernel.
+    """
     with network_namespace(namespace), Kernel() as own, IPRoute(use_socket=own) as kernel:
         yield kernel

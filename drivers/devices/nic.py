@@ -1,4 +1,4 @@
-"""Network interfaces of containers (spec/config-keys.md 6, "nic")."""
+"""The `nic` device type: network interfaces of containers."""
 
 import secrets
 from typing import Literal
@@ -31,7 +31,7 @@ NIC_TYPES = ("bridged", "macvlan", "p2p", "physical", "sriov")
 
 
 def wired(nic: Device) -> Device:
-    """A nic with the type and the parent that it has by its `network`, which is a bridge of ours."""
+    """Return a NIC's configuration with its `network` key expanded to `nictype=bridged` and `parent`."""
     network = nic.get("network")
     return {**nic, "nictype": "bridged", "parent": network} if network else nic
 
@@ -66,7 +66,7 @@ _ONLY_FOR = {
     "security.ipv6_filtering": ("bridged",),
     "security.mac_filtering": ("bridged", "sriov"),
 }
-"""The keys that only some NIC types act on."""
+"""Keys that apply only to some NIC types, and those types."""
 
 
 def _unused(device: Device) -> list[str]:
@@ -78,7 +78,7 @@ def _unused(device: Device) -> list[str]:
 
 
 def _start(plug: Plug) -> list[Part]:
-    """A veth pair, on the bridge `parent` if it is bridged; an interface on top of `parent`; or `parent` itself."""
+    """Prepare a NIC on the host and return its LXC interface: a veth pair, a macvlan or a physical interface."""
     nic = wired(plug.entry)
     kind = nic["nictype"]
     _check_values(plug.name, nic)
@@ -103,8 +103,8 @@ def _start(plug: Plug) -> list[Part]:
         return [_on_switch(plug.name, nic, part)]
     if kind == "bridged" and int(nic.get("vlan") or 0):
         raise DriverError(
-            f"Nic '{plug.name}' has a vlan, which '{parent}' does not know: only bridges of Open vSwitch do here. "
-            "Put an interface for the VLAN into a bridge, and the container into that"
+            f"Cannot set vlan on nic '{plug.name}': '{parent}' is not an Open vSwitch bridge. Add a VLAN "
+            "interface to a bridge and use that bridge as the parent"
         )
     if kind == "bridged" and filtering.is_wanted(nic):
         filtering.apply(plug, part.host_name, part.hwaddr)
@@ -113,15 +113,15 @@ def _start(plug: Plug) -> list[Part]:
 
 
 def _check_host(name: str, nic: Device, parent: str) -> None:
-    """DriverError when the host lacks the parent, or has an interface by the name that its end is to get."""
+    """Raise `DriverError` if a NIC's parent is missing or its `host_name` is already in use."""
     if parent and not links.exists(parent):
         raise DriverError(f"Missing parent '{parent}' for nic '{name}'")
     if (host_name := nic.get("host_name", "")) and nic["nictype"] in ("bridged", "p2p") and links.exists(host_name):
-        raise DriverError(f"Interface '{host_name}' exists already: give nic '{name}' another host_name")
+        raise DriverError(f"Interface '{host_name}' already exists. Set a different host_name on nic '{name}'")
 
 
 def _on_switch(name: str, nic: Device, part: Nic) -> Nic:
-    """The same in a bridge of Open vSwitch, whose MTU LXC does not look up."""
+    """Adapt a bridged NIC for an Open vSwitch bridge, whose MTU LXC does not look up."""
     openvswitch.check_runs()
     _refuse_filters_on_switch(name, nic, part)
     mtu = part.mtu or str(netlink.own_interfaces()[part.link].mtu)
@@ -129,14 +129,14 @@ def _on_switch(name: str, nic: Device, part: Nic) -> Nic:
 
 
 def _refuse_filters_on_switch(name: str, nic: Device, part: Nic) -> None:
-    """Open vSwitch does not pass frames through the bridge hooks of nftables."""
+    """Reject MAC and IP filters on Open vSwitch, which bypasses the nftables bridge hooks."""
     for key in filtering.KEYS:
         if is_true(nic.get(key)):
-            raise DriverError(f"'{part.link}' is a bridge of Open vSwitch: '{name}' has no {key} there")
+            raise DriverError(f"Cannot use {key} on nic '{name}': '{part.link}' is an Open vSwitch bridge")
 
 
 def _take_function(plug: Plug, nic: Device, card: str, hwaddr: str) -> str:
-    """The interface of a free function of a card, which has its address, and its VLAN and filter on the card."""
+    """Allocate a virtual function, set its MAC address, VLAN and spoof check, and return its interface name."""
     function, interface = cards.take(plug, card, may_enable=True)
     cards.apply(function, cards.Settings())
     cards.address(interface, hwaddr)
@@ -149,7 +149,7 @@ def _take_function(plug: Plug, nic: Device, card: str, hwaddr: str) -> str:
 _VALUES = {
     "host_name": or_words(
         interface_name, ""
-    ),  # LXC would trim one, and we would guard another interface than it makes.
+    ),  # LXC trims whitespace, so we would secure a different interface than it creates.
     "hwaddr": mac_address,
     "mtu": between("MTU", 1280, 16384),
     "vlan": between("VLAN ID", 0, 4094),
@@ -157,7 +157,7 @@ _VALUES = {
 
 
 def _check_values(name: str, nic: Device) -> None:
-    """A former release took any value, and neither liblxc nor netlink has words for a wrong one."""
+    """Validate NIC values again at start. Earlier releases accepted any value, and liblxc's errors are unclear."""
     for key, check in _VALUES.items():
         try:
             check(nic.get(key, ""))
@@ -190,9 +190,9 @@ def _update_filters(plug: Plug, part: Part) -> Part:
 
 
 async def _set(plug: Plug, parts: list[Part], fresh: bool) -> None:
-    """The filters and the limits of traffic."""
+    """Apply a NIC's filters and bandwidth limits."""
     nic = wired(plug.entry)
-    if not fresh and nic["nictype"] == "bridged":  # `_start` has installed the filters of a fresh one.
+    if not fresh and nic["nictype"] == "bridged":  # `_start` has already installed the filters of a new NIC.
         parts[:] = [await trio.to_thread.run_sync(_update_filters, plug, part) for part in parts]
     limits = [parse_bits(nic.get("limits.max") or nic.get(f"limits.{way}", "")) for way in ("ingress", "egress")]
     if any(limits) and nic["nictype"] not in ("bridged", "p2p"):
@@ -208,8 +208,8 @@ NIC = DeviceType(
     "nic",
     (
         Key("nictype", doc="bridged, macvlan, p2p, physical or sriov"),
-        Key("parent", doc="The host's interface or bridge"),
-        Key("network", doc="A network, instead of nictype and parent"),
+        Key("parent", doc="Name of the host interface or bridge"),
+        Key("network", doc="Managed network to attach to, instead of nictype and parent"),
         Key("name", or_words(interface_name, ""), doc="Name inside the container"),
         Key("host_name", _VALUES["host_name"], doc="Name on the host"),
         Key("hwaddr", _VALUES["hwaddr"], doc="MAC address"),
@@ -217,15 +217,19 @@ NIC = DeviceType(
         Key("vlan", _VALUES["vlan"], extension="network_vlan"),
         Key("limits.ingress", bits, live=True, doc="Bits per second to the container"),
         Key("limits.egress", bits, live=True, doc="Bits per second from the container"),
-        Key("limits.max", bits, live=True, doc="Both directions"),
-        Key("ipv4.address", or_words(address, NONE), live=True, extension="network", doc="Static lease"),
-        Key("ipv6.address", or_words(address, NONE), live=True, extension="network", doc="Static lease"),
+        Key("limits.max", bits, live=True, doc="Bandwidth limit for both directions"),
+        Key("ipv4.address", or_words(address, NONE), live=True, extension="network", doc="Static DHCP lease"),
+        Key("ipv6.address", or_words(address, NONE), live=True, extension="network", doc="Static DHCP lease"),
         Key("security.mac_filtering", boolean, "false", extension="network"),
         Key("security.ipv4_filtering", boolean, "false", live=True, extension="container_nic_ipfilter"),
         Key("security.ipv6_filtering", boolean, "false", live=True, extension="container_nic_ipfilter"),
         Key("boot.priority", live=True, doc="For virtual machines only; LXD ignores it for containers too"),
-        Key("maas.subnet.ipv4", live=True, extension="maas_network", doc="Subnet of MAAS to be registered in"),
-        Key("maas.subnet.ipv6", live=True, extension="maas_network", doc="Subnet of MAAS to be registered in"),
+        Key(
+            "maas.subnet.ipv4", live=True, extension="maas_network", doc="MAAS IPv4 subnet to register the container in"
+        ),
+        Key(
+            "maas.subnet.ipv6", live=True, extension="maas_network", doc="MAAS IPv6 subnet to register the container in"
+        ),
     ),
     _check,
     _start,

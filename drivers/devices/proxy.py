@@ -1,6 +1,4 @@
-"""Proxies between host and container (spec/config-keys.md 6, "proxy").
-
-Owns the form of addresses and which pairs there are; refuses to move bytes (`forwarder.py` does, a process each)."""
+"""The `proxy` device type: forwards connections between the host and a container."""
 
 import re
 from ipaddress import ip_address
@@ -19,8 +17,14 @@ _ADDRESS = re.compile(r"(?P<host>\[[^\]]+\]|[^:]*):(?P<ports>[0-9,-]+)")
 
 
 def parse(text: str) -> list[Address]:
-    """The addresses of `tcp:10.0.0.1:80,90-92`, `udp:[::1]:53`, `unix:/path` or `unix:@abstract`. ValueError with LXD's
-    words."""
+    """Parse a proxy address such as `tcp:10.0.0.1:80,90-92`, `udp:[::1]:53`, `unix:/path` or `unix:@abstract`.
+
+    Returns:
+        One address per port.
+
+    Raises:
+        ValueError: The address is malformed.
+    """
     kind, _, rest = text.partition(":")
     if kind == "unix":
         return [Address("unix", rest, 0)]
@@ -64,7 +68,7 @@ def _check(device: Device) -> None:
 
 
 def _require_number(key: str, address: Address) -> None:
-    """No host names: whose would they be?"""
+    """Reject host names in a proxy address. It would be ambiguous whether the host or the container resolves them."""
     if address.protocol == "unix" or not address.host:
         return
     try:
@@ -87,7 +91,7 @@ def _check_nat(device: Device, listen: Address, connect: Address) -> None:
 
 
 def nat_target(device: Device) -> str | None:
-    """The address in the container to which a proxy without a process leads; None for one that has a process."""
+    """Return the container address that a NAT proxy forwards to, or None if the proxy does not use NAT."""
     return parse(device["connect"])[0].host if is_true(device.get("nat")) else None
 
 
@@ -127,12 +131,18 @@ PROXY = DeviceType(
     "proxy",
     (
         Key("listen", doc="`tcp:ADDRESS:PORTS`, `udp:ADDRESS:PORTS`, `unix:/PATH` or `unix:@NAME`"),
-        Key("connect", doc="The same; as many as `listen`, or one for all"),
+        Key("connect", doc="Target address, in the format of `listen`, with one port or as many as `listen`"),
         Key("bind", default="host", doc="The side that listens: host or container"),
         Key("uid", integer, extension="proxy_unix_dac_properties"),
         Key("gid", integer, extension="proxy_unix_dac_properties"),
         Key("mode", extension="proxy_unix_dac_properties"),
-        Key("nat", boolean, "false", extension="proxy_nat", doc="By the kernel, to a static address of a bridged nic"),
+        Key(
+            "nat",
+            boolean,
+            "false",
+            extension="proxy_nat",
+            doc="Forward with kernel NAT to the static address of a bridged NIC",
+        ),
         Key("proxy_protocol", boolean, "false"),
         Key("security.uid", integer, default="0", extension="unix_priv_drop"),
         Key("security.gid", integer, default="0", extension="unix_priv_drop"),

@@ -1,6 +1,4 @@
-"""The device types by name, and the checks over a whole set of devices.
-
-Owns the words for unknown types and for root disks; refuses the rules of one type (its own file has them)."""
+"""Registry of device types, and validation of a container's or profile's devices."""
 
 import re
 from collections.abc import Mapping
@@ -17,20 +15,26 @@ from lxdnode.drivers.devices.unix import UNIX_BLOCK, UNIX_CHAR
 from lxdnode.drivers.devices.usb import USB
 
 NONE = DeviceType("none", (), no_more_rules, lambda plug: [])
-"""Hides a device of the same name that a profile gives, and does nothing else."""
+"""The `none` device type, which masks a profile's device of the same name."""
 DEVICE_TYPES: dict[str, DeviceType] = {
     kind.name: kind for kind in (NONE, NIC, DISK, UNIX_CHAR, UNIX_BLOCK, USB, GPU, INFINIBAND, PROXY)
 }
 
 DEVLXD, LXCFS = RESERVED = "/dev/lxd", "/var/lib/lxcfs"
-"""The names among its plugged devices of what every container gets. No device has one of them."""
+"""Reserved device names for the mounts that every container gets."""
 _NAME = re.compile(r"[/.\-:_a-zA-Z0-9]{1,63}")
 
 
 def validate_devices(devices: Mapping[str, Device], expanded: bool = False, pools: Path | None = None) -> None:
-    """Checks a local set of devices, or an expanded one, which must have exactly one root disk.
+    """Validate a set of devices.
 
-    ValueError with LXD's words (spec/config-keys.md 6, "common rules")."""
+    Args:
+        expanded: Whether profiles have been applied. If so, the devices are also checked against the host and must
+            include exactly one root disk.
+
+    Raises:
+        ValueError: A device is invalid.
+    """
     paths: set[str] = set()
     for name in sorted(devices):
         _check_name(name)
@@ -58,7 +62,7 @@ def validate_devices(devices: Mapping[str, Device], expanded: bool = False, pool
 
 
 def _check_targets(devices: Mapping[str, Device]) -> None:
-    """A proxy without a process leads to an address that no other container can get."""
+    """Check that each NAT proxy targets a static address of this container, which no other container can get."""
     nics = [wired(device) for device in devices.values() if device["type"] == "nic"]
     values = (nic.get(key) for nic in nics for key in ("ipv4.address", "ipv6.address"))
     own = {ip_address(value) for value in values if value and value != "none"}
@@ -81,9 +85,10 @@ def _check_name(name: str) -> None:
 
 
 def without_kept_keys(devices: Mapping[str, Device], previous: Mapping[str, Device]) -> dict[str, Device]:
-    """Return the devices without the unsupported keys that they already had, with the same value, in `previous`.
+    """Return the devices without the unsupported keys that already had the same value in `previous`.
 
-    Validating the result refuses new unsupported keys, but not an edit of a device that was imported with one."""
+    Validating the result rejects new unsupported keys, but still allows editing a device that was imported with one.
+    """
     result: dict[str, Device] = {}
     for name, device in devices.items():
         kept = _unsupported(device) & _unsupported(previous.get(name, {}))
@@ -100,7 +105,11 @@ def _unsupported(device: Device) -> set[tuple[str, str]]:
 
 
 def root_disk(devices: Mapping[str, Device]) -> tuple[str, Device]:
-    """The name and entry of the one root disk of an expanded set. ValueError when there is none or more than one."""
+    """Return the name and configuration of the root disk among a container's expanded devices.
+
+    Raises:
+        ValueError: There is no root disk, or more than one.
+    """
     roots = [(name, device) for name, device in devices.items() if is_root(device)]
     if not roots:
         raise ValueError("No root device could be found.")

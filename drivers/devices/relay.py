@@ -1,7 +1,8 @@
-"""What a proxy's process does with connections and datagrams: each has its counterpart on the other side.
+"""Relay connections and datagrams in a proxy process.
 
-Owns how many there may be and that the failure of one is no other's; refuses to listen (`forwarder.py` does). Sockets
-that are files are reached through a `Root`: a path that a container sets leads to its own files alone."""
+The number of clients is limited, and a failure affects only its own connection. Unix socket paths are resolved through
+a `Root`, so a container's symlinks cannot lead to host files.
+"""
 
 import os
 import socket
@@ -18,18 +19,18 @@ from lxdnode.drivers.runtime.files import Root
 
 _CHUNK, _DATAGRAM = 65536, 65535
 _UDP_IDLE = 30 * 60.0
-"""Seconds after which a client of udp is forgotten."""
+"""Seconds after which an idle UDP session is closed."""
 _LAST_ANSWERS = 5.0
-"""Seconds for which a server of udp can still answer a connection whose client has said all."""
+"""Seconds to wait for UDP replies after a stream client has finished sending."""
 _MOST_CLIENTS = 4096
-"""Of udp, which never say that they have gone: one more, and who was silent for longest is forgotten."""
+"""Maximum number of UDP sessions. When it is reached, the least recently used session is closed."""
 _PAUSE = 0.1
-"""Seconds before the next try to accept, when there are no descriptors left."""
+"""Seconds to wait before retrying `accept` after running out of file descriptors."""
 _MOST_DESCRIPTORS = 32
 
 
 class Address(msgspec.Struct, frozen=True):
-    """One end: `host` is an address, or a path, or `@NAME` of an abstract socket."""
+    """A proxy endpoint. `host` is an IP address, a socket path, or `@NAME` for an abstract socket."""
 
     protocol: Literal["tcp", "udp", "unix"]
     host: str
@@ -37,36 +38,41 @@ class Address(msgspec.Struct, frozen=True):
 
     @property
     def family(self) -> int:
-        """The address family."""
+        """The socket address family."""
         if self.protocol == "unix":
             return socket.AF_UNIX
         return socket.AF_INET6 if ":" in self.host else socket.AF_INET
 
     @property
     def kind(self) -> int:
-        """Stream or datagram."""
+        """The socket type: `SOCK_STREAM` or `SOCK_DGRAM`."""
         return socket.SOCK_DGRAM if self.protocol == "udp" else socket.SOCK_STREAM
 
     @property
     def is_file(self) -> bool:
-        """Whether it is a socket in a file system."""
+        """Whether the address is the path of a Unix socket file."""
         return self.protocol == "unix" and not self.host.startswith("@")
 
     @property
     def shown(self) -> str:
-        """As it stands in a device."""
+        """The address as written in a proxy device's configuration."""
         host = f"[{self.host}]" if self.family == socket.AF_INET6 else self.host
         return f"{self.protocol}:{host}" if self.protocol == "unix" else f"{self.protocol}:{host}:{self.port}"
 
     @property
     def target(self) -> Any:
-        """What `bind` and `connect` take, for all but files."""
+        """The address in the form that `bind` and `connect` take. Not valid for socket files."""
         return "\0" + self.host[1:] if self.protocol == "unix" else (self.host, self.port)
 
 
 class Relay:
-    """Serves the sockets of a proxy. `files`: the tree of the side that is connected to; `connections`: most at a time;
-    `says_who`: each connection begins with a line of the PROXY protocol."""
+    """Forwards traffic from a proxy's listening sockets to their targets.
+
+    Args:
+        files: Root of the file system on the target side.
+        connections: Maximum number of concurrent connections.
+        says_who: Whether to send a PROXY protocol header on each connection.
+    """
 
     def __init__(self, files: Root, connections: int, says_who: bool) -> None:
         self._files = files
@@ -75,7 +81,7 @@ class Relay:
         self._clients: OrderedDict[tuple[Any, Any], tuple[Any, trio.CancelScope]] = OrderedDict()
 
     async def serve(self, listening: socket.socket, source: Address, target: Address) -> None:
-        """Leads what comes to a socket to the target, until cancelled."""
+        """Forward the traffic of a listening socket to `target` until cancelled."""
         own = trio.socket.from_stdlib_socket(listening)
         async with trio.open_nursery() as nursery:
             if source.protocol == "udp":
@@ -84,15 +90,15 @@ class Relay:
                 await self._accept(nursery, own, source, target)
 
     async def _connect(self, target: Address) -> Any:
-        """A socket to the target. OSError."""
+        """Return a socket connected to `target`, or raise `OSError`."""
         server = trio.socket.socket(target.family, target.kind)
         try:
             if target.is_file:
                 with self._files.at(target.host) as found:
                     if not stat.S_ISSOCK(os.fstat(found).st_mode):
-                        raise ConnectionRefusedError(f"{target.host} is no socket")
-                    if self._files.is_hosts(found):  # We come as root of the host, to whom it may listen.
-                        raise ConnectionRefusedError(f"{target.host} is a socket of the host")
+                        raise ConnectionRefusedError(f"{target.host} is not a socket")
+                    if self._files.is_hosts(found):  # We connect as host root, which a host service may trust.
+                        raise ConnectionRefusedError(f"{target.host} is a socket that belongs to the host")
                     await server.connect(f"/proc/self/fd/{found}")
             else:
                 await server.connect(target.target)
@@ -105,21 +111,21 @@ class Relay:
         while True:
             try:
                 client, _ = await own.accept()
-            except OSError:  # Out of descriptors, or a client that has gone already.
+            except OSError:  # Out of descriptors, or the client has already disconnected.
                 await trio.sleep(_PAUSE)
                 continue
             await self._places.acquire()
             nursery.start_soon(self._join, client, source, target)
 
     async def _join(self, client: Any, source: Address, target: Address) -> None:
-        """Both directions of one connection; a half that ends is ended on the other side."""
+        """Relay one connection in both directions, propagating half-closes."""
         try:
             with client, suppress(OSError), await self._connect(target) as server:
                 if self._says_who:
                     await _send(server, _introduction(client, source))
                 copy = _copy_with_descriptors if source.protocol == target.protocol == "unix" else _copy
                 async with trio.open_nursery() as nursery:
-                    if target.protocol == "udp":  # It has no halves, and never says that it has ended.
+                    if target.protocol == "udp":  # UDP has no half-close or EOF.
                         nursery.start_soon(_copy_and_end, client, server, nursery.cancel_scope, _LAST_ANSWERS)
                         await _copy_and_end(server, client, nursery.cancel_scope, 0)
                     else:
@@ -129,8 +135,9 @@ class Relay:
             self._places.release()
 
     async def _relay_datagrams(self, nursery: trio.Nursery, own: Any, target: Address) -> None:
-        """Each client has a socket of its own on the other side, so that answers find back. What cannot be sent now is
-        lost, as datagrams are."""
+        """Relay UDP datagrams, with one upstream socket per client to route the replies. Unsendable datagrams are
+        dropped.
+        """
         while True:
             with suppress(OSError):
                 data, client = await own.recvfrom(_DATAGRAM)
@@ -154,7 +161,7 @@ class Relay:
                     try:
                         await own.sendto(await server.recv(_DATAGRAM), client)
                     except ConnectionRefusedError:
-                        continue  # Nobody listens there now; the next datagram may find somebody.
+                        continue  # Nothing is listening now, but a later datagram may succeed.
                 if idle.cancelled_caught:
                     break
         if self._clients.get((own, client), (None,))[0] is server:
@@ -192,7 +199,7 @@ async def _send(target: Any, data: bytes) -> None:
 
 
 async def _copy_with_descriptors(source: Any, target: Any) -> None:
-    """Between two unix sockets: descriptors that are passed along arrive as well."""
+    """Copy data between two Unix sockets, including file descriptors passed with SCM_RIGHTS."""
     space = socket.CMSG_SPACE(_MOST_DESCRIPTORS * 4)
     with suppress(OSError):
         while True:

@@ -1,7 +1,8 @@
-"""Interfaces of the host without a token, which liblxc may have lent and brought back: wireless ones, and those in
-containers that a former release has started.
+"""Heuristics to recognize a physical NIC that has no identity token after liblxc moved it.
 
-Owns the guess which one is that of a nic; refuses to change any (`links.py` does). Links are as pyroute2 lists them."""
+This applies to wireless NICs and to containers started by an earlier release. The `link` arguments are pyroute2 link
+messages.
+"""
 
 import re
 from typing import Any
@@ -9,31 +10,37 @@ from typing import Any
 from lxdnode.drivers.runtime.configure import Nic
 
 _DRAWN = re.compile(r"phys[0-9A-Za-z]{6}")
-"""The name under which liblxc moves an interface. It stays when the right one is taken."""
+"""Temporary name that liblxc gives an interface while moving it. It remains if the original name is taken."""
 
 
 def identity(link: Any) -> str:
-    """What tells it from most that root inside a container can make, whatever their names."""
-    # Functions of some cards have no address for good, but a place on their bus.
+    """Return a name-independent fingerprint of an interface that container root cannot easily forge."""
+    # Some virtual functions have no permanent address, but do have a bus address.
     place = link.get_attr("IFLA_PERM_ADDRESS") or link.get_attr("IFLA_PARENT_DEV_NAME")
     return f"{_kind(link)} {place} {link.get_attr('IFLA_LINK')}"
 
 
 def is_own(link: Any, nic: Nic) -> bool:
-    """Whether an interface on the host is the one and no other: only hardware has an address for good."""
+    """Return whether a host interface is certainly the NIC's original one. Only hardware has a permanent address."""
     return identity(link) == nic.identity and (_is_meant(link, nic) or link.get_attr("IFLA_PERM_ADDRESS") is not None)
 
 
 def is_false(link: Any, nic: Nic) -> bool:
-    """liblxc brings back whatever has the number of the host's interface, and gives it that one's name. One of another
-    kind is not the host's, unless that kind never leaves the network in which it was made."""
+    """Return whether a host interface is an impostor that liblxc moved back instead of the physical NIC.
+
+    liblxc moves back whichever interface has the original index and gives it the original name. One of a different kind
+    is an impostor, unless that kind cannot leave its network namespace.
+    """
     kind = _kind(link)
     return _is_meant(link, nic) and kind not in (None, "bridge", "bond") and not nic.identity.startswith(f"{kind} ")
 
 
 def _is_meant(link: Any, nic: Nic) -> bool:
-    """Whether it has the name of the host's, or was to get it. Root inside may have given that as a further name to
-    this interface, or to another one that comes back. A number alone may be anybody's after a boot."""
+    """Return whether an interface has the NIC's original name, or liblxc tried to give it that name.
+
+    Container root may have added the name as an alternative name to this or another returning interface. The index
+    alone is not enough, because indexes are reused after a reboot.
+    """
     name, further = link.get_attr("IFLA_IFNAME"), link.get_attr("IFLA_PROP_LIST")
     if link["index"] == nic.number and _DRAWN.fullmatch(str(name)):
         return True
@@ -41,5 +48,5 @@ def _is_meant(link: Any, nic: Nic) -> bool:
 
 
 def _kind(link: Any) -> Any:
-    """Such as `veth`; None for hardware."""
+    """Return an interface's kind, such as `veth`, or None for hardware."""
     return link.get_attr("IFLA_LINKINFO") and link.get_attr("IFLA_LINKINFO").get_attr("IFLA_INFO_KIND")

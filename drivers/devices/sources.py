@@ -1,6 +1,8 @@
-"""Paths of the host in devices that lead into a pool, where containers, images and backups choose what is a link.
+"""Safely resolve device source paths that lead into a storage pool.
 
-Owns the way there; refuses to use what it finds. Functions block, and raise OSError."""
+Symlinks in a pool are controlled by containers, images and backups, so they are never followed. All functions block and
+may raise `OSError`.
+"""
 
 import errno
 import os
@@ -12,11 +14,11 @@ from pathlib import Path
 from lxdnode.drivers.runtime.files import Root
 
 _MOST_STEPS = 4096
-"""Names on one way, those in links included: links may form a circle."""
+"""Maximum path components to resolve, including those in symlinks, which may form a loop."""
 
 
 class Host(Root):
-    """The files of the host, of which `at` follows no link in a pool."""
+    """The host's root file system. Path lookups do not follow symlinks inside storage pools."""
 
     def __init__(self, pools: Path | None) -> None:
         super().__init__("/", ())
@@ -30,8 +32,14 @@ class Host(Root):
 
 
 def in_pool(source: Path, pools: Path | None) -> tuple[Path, list[str]] | None:
-    """The pool into which a path leads by links of the host, and the names that are left from there. None when it leads
-    into none. `pools`: where they are mounted; the host may have them in other places, too."""
+    """Find the storage pool that a host path leads into, following only the host's own symlinks.
+
+    Args:
+        pools: Directory in which the pools are mounted. Other mounts of the same pools are recognized too.
+
+    Returns:
+        The pool's root and the remaining path components, or None if the path is outside all pools.
+    """
     tops = {_identity(pool) for pool in pools.glob("*")} if pools else set()
     here, names = Path("/"), list(source.absolute().parts)
     for _step in range(_MOST_STEPS):
@@ -44,7 +52,7 @@ def in_pool(source: Path, pools: Path | None) -> tuple[Path, list[str]] | None:
             names[:0] = following.readlink().parts
         else:
             here = following
-    raise OSError(errno.ELOOP, f"The way to {source} has too many links")
+    raise OSError(errno.ELOOP, f"Too many levels of symbolic links in {source}")
 
 
 def _identity(path: Path) -> tuple[int, int]:
@@ -53,7 +61,11 @@ def _identity(path: Path) -> tuple[int, int]:
 
 
 def exists(source: Path, pools: Path | None) -> bool:
-    """Whether something is there. OSError for a link in a pool: it could lead to files that never answer."""
+    """Return whether a device's source path exists.
+
+    Raises:
+        OSError: The path contains a symlink inside a pool. It could lead to a file system that hangs.
+    """
     way = in_pool(source, pools)
     if way is None:
         return source.exists()
@@ -65,14 +77,21 @@ def exists(source: Path, pools: Path | None) -> bool:
 
 
 def volume_of(source: Path, pools: Path | None) -> Path:
-    """The volume in which a path lies, which no container can exchange. The path itself when it leads into no pool."""
+    """Return the volume directory that contains a path, or the path itself if it is outside all pools.
+
+    A container cannot replace the volume directory.
+    """
     way = in_pool(source, pools)
     return way[0].joinpath(*way[1][:2]) if way else source
 
 
 @contextmanager
 def pinned(pool: Path, names: list[str]) -> Iterator[int]:
-    """A descriptor of what the names lead to. OSError for a link among them: it could name anything of the host."""
+    """Open a path below a pool without following symlinks, and yield an O_PATH descriptor.
+
+    Raises:
+        OSError: A component is a symlink, which could point anywhere on the host.
+    """
     with ExitStack() as opened:
         found = os.open(pool, os.O_PATH | os.O_CLOEXEC)
         opened.callback(os.close, found)
@@ -81,5 +100,7 @@ def pinned(pool: Path, names: list[str]) -> Iterator[int]:
             opened.callback(os.close, found)
             if stat.S_ISLNK(os.fstat(found).st_mode):
                 link = pool.joinpath(*names[:count])
-                raise OSError(errno.ELOOP, f"{link} is a link in a storage pool: no device follows it")
+                raise OSError(
+                    errno.ELOOP, f"{link} is a symlink inside a storage pool, which device sources must not contain"
+                )
         yield found

@@ -1,8 +1,8 @@
-"""What a device has in nftables: a table of its own, which goes with the device, and comes back when others have
-removed all rules.
+"""Per-device nftables tables.
 
-Owns the file that notes a table; refuses to know what its rules are for. Rejected: rules in a table that devices share,
-which must be found again one by one."""
+Each table is saved in a state file, so that it can be removed with the device and restored after a ruleset flush. In a
+shared table, each rule would have to be found again to delete it.
+"""
 
 import subprocess
 from collections.abc import Collection
@@ -11,46 +11,60 @@ from pathlib import Path
 from lxdnode.drivers.errors import DriverError
 
 KIND = "table"
-"""Of the file that notes one."""
+"""File name prefix of a table's state file."""
 
 
 def apply(note: Path, table: str, chains: str) -> None:
-    """Puts a table (its family and name) with these chains in force, in place of one that there is. Blocks.
-    DriverError."""
+    """Save an nftables table to its state file and load it, replacing any existing version. Blocks.
+
+    Args:
+        table: Family and name of the table.
+
+    Raises:
+        DriverError: nftables rejected the rules.
+    """
     note.write_text(f"{table}\n{chains}")
     renew(note)
 
 
 def find_removed(devices: Path, names: Collection[str]) -> list[Path]:
-    """The notes, in the directories of all containers, whose tables others have removed. `names`: of what there is."""
+    """Return the state files, across all containers, whose nftables table is not among the existing `names`."""
     return [note for note in devices.glob(f"*/{KIND}.*") if (table := _read(note)[0]) and table.split()[1] not in names]
 
 
 def renew(note: Path) -> None:
-    """Puts the table in force that a file notes. Blocks. DriverError."""
+    """Load the nftables table saved in a state file. Blocks.
+
+    Raises:
+        DriverError: nftables rejected the rules.
+    """
     table, chains = _read(note)
     _run(f"{_absent(table)}table {table} {{\n{chains}}}\n")
 
 
 def remove(note: Path) -> None:
-    """Removes the table that a file notes, and the file. Blocks. DriverError."""
+    """Delete the nftables table saved in a state file, and then the file. Blocks.
+
+    Raises:
+        DriverError: nft failed.
+    """
     if table := _read(note)[0]:
         _run(_absent(table))
     note.unlink(missing_ok=True)
 
 
 def _read(note: Path) -> tuple[str, str]:
-    """The table and its chains; both are "" when a power cut has left the note empty."""
+    """Return the table and chains from a state file. Both are "" if a power loss left the file empty."""
     table, _, chains = note.read_text().partition("\n")
     return table, chains
 
 
 def _absent(table: str) -> str:
-    # Deleting a table that does not exist is an error; declaring one that exists is none.
+    # Declare the table first, because deleting a missing table is an error.
     return f"table {table}\ndelete table {table}\n"
 
 
 def _run(script: str) -> None:
     done = subprocess.run(["nft", "-f", "-"], input=script, capture_output=True, text=True)
     if done.returncode:
-        raise DriverError(f"nftables does not take the rules of a device: {done.stderr.strip()}")
+        raise DriverError(f"Failed to apply the nftables rules of a device: {done.stderr.strip()}")

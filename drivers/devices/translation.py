@@ -1,6 +1,7 @@
-"""Proxies without a process: the kernel gives connections to addresses of the host another target (`nat`).
+"""DNAT rules for proxy devices with `nat=true`, which need no proxy process.
 
-Owns the rules; leaves the host's loopback addresses alone, which the kernel routes to nobody else."""
+Loopback addresses are excluded, because the kernel does not route them off the host.
+"""
 
 import hashlib
 from collections.abc import Sequence
@@ -24,13 +25,19 @@ _CHAINS = """\
     {family} saddr {target} {family} daddr {target} masquerade
   }}
 """
-"""The last one is for a container that asks for its own service by the host's address. It gets no answer where bridges
-send their frames through the firewall (`net.bridge.bridge-nf-call-iptables`)."""
+"""The last chain is hairpin NAT for a container that connects to its own service through the host's address. It does
+not work if `net.bridge.bridge-nf-call-iptables` is enabled.
+"""
 
 
 def apply(plug: Plug, listen: Sequence[Address], connect: Sequence[Address]) -> None:
-    """Leads each port of `listen` to the one of `connect` in the same place. All are of one protocol, and have one host
-    a side. Blocks. DriverError."""
+    """Install DNAT rules from each `listen` port to the `connect` port at the same index. Blocks.
+
+    All addresses must share one protocol, and each side one host.
+
+    Raises:
+        DriverError: nftables rejected the rules.
+    """
     target = ip_address(connect[0].host)
     family, loopback = ("ip", "127.0.0.0/8") if target.version == 4 else ("ip6", "::1")
     local = f"{family} daddr != {loopback} fib daddr type local"
@@ -40,7 +47,7 @@ def apply(plug: Plug, listen: Sequence[Address], connect: Sequence[Address]) -> 
     rule = f"{where} dnat {family} to {listen[0].protocol} dport map {{ {ports} }}"
     flows.keep(plug.keep(flows.KIND, "nat"), listen[0].protocol, host, (one.port for one in listen), str(target))
     note = plug.keep(tables.KIND, "nat")
-    name = hashlib.sha256(bytes(note)).hexdigest()[:16]  # Containers of other daemons have the same names.
+    name = hashlib.sha256(bytes(note)).hexdigest()[:16]  # Other daemons on this host may use the same container names.
     tables.apply(note, f"inet lxd-node-proxy-{name}", _CHAINS.format(rule=rule, family=family, target=target))
 
 

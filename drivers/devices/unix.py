@@ -1,6 +1,7 @@
-"""Device nodes of the host: unix-char and unix-block (spec/config-keys.md 6).
+"""The `unix-char` and `unix-block` device types.
 
-Owns the nodes that are made for containers in the host's own tree and mounted into them: no container may make one."""
+Containers cannot create device nodes, so each node is created on the host and bind-mounted into the container.
+"""
 
 import os
 import re
@@ -35,12 +36,14 @@ def _check(device: Device) -> None:
 
 
 def is_there(device: Device, pools: Path) -> bool:
-    """Whether the node is on the host; one that is not watched always counts as there."""
+    """Return whether a device's source node exists on the host. Devices that are not hotplugged always count as
+    present.
+    """
     return all(source.exists() for source in _watched(device, pools))
 
 
 def has_left(part: Part) -> bool:
-    """Whether a part is the rule for a node that has gone from the host, whatever has its name now."""
+    """Return whether a part is the cgroup rule of a host device node that has been removed or replaced."""
     if not isinstance(part, Access) or not part.source:
         return False
     try:
@@ -60,8 +63,10 @@ def _comes_and_goes(device: Device) -> bool:
 
 
 def _watched(device: Device, pools: Path) -> list[Path]:
-    """An optional node that gets its numbers from the host. `start` refuses one in a pool, which a profile can bring,
-    and says what is wrong with a way that cannot be gone."""
+    """Return the source path to watch for a hotplugged device (optional, without major and minor).
+
+    Paths that are inside a pool or cannot be resolved are skipped. `start` reports those errors.
+    """
     if _comes_and_goes(device):
         with suppress(OSError):
             return [] if sources.in_pool(_source(device), pools) else [_source(device)]
@@ -73,7 +78,7 @@ def _look(device: Device, pools: Path | None) -> None:
         return
     source = _source(device)
     if sources.in_pool(source, pools):
-        raise ValueError(f"Source '{source}' lies in a storage pool: give major and minor")
+        raise ValueError(f"Source '{source}' is inside a storage pool. Specify major and minor instead")
     if is_false(device.get("required")):
         return
     if not source.exists():
@@ -85,8 +90,13 @@ def _look(device: Device, pools: Path | None) -> None:
 
 
 def of_host(plug: Plug, node: Path, *, may_leave: bool = False) -> list[Part]:
-    """A character device of the host under its own path, with the owner and the mode that the entry gives; without one
-    the host's mode. DriverError."""
+    """Pass a host character device to the container at the same path.
+
+    Owner and mode come from the device configuration. The mode defaults to that of the host's node.
+
+    Raises:
+        DriverError: The node does not exist.
+    """
     given = {key: plug.entry[key] for key in ("uid", "gid", "mode") if plug.entry.get(key)}
     given["required"] = "false" if may_leave else "true"
     try:
@@ -97,8 +107,11 @@ def of_host(plug: Plug, node: Path, *, may_leave: bool = False) -> list[Part]:
 
 
 def start(plug: Plug) -> list[Part]:
-    """A node with the host's numbers or the given ones, mounted where the container wants it. One that is kept already
-    stays the same: it may be mounted."""
+    """Create a device node on the host, and return its cgroup rule and bind mount.
+
+    The device numbers come from the configuration or the source node. A matching existing node is reused, because it
+    may be mounted.
+    """
     device = plug.entry
     kind, letter, word = _KINDS[device["type"]]
     path = device.get("path") or device["source"]
@@ -115,7 +128,7 @@ def start(plug: Plug) -> list[Part]:
 
 
 def permit(nodes: Iterable[Path]) -> list[Part]:
-    """What a container needs to use character devices of the host that come into it by another way than `start`."""
+    """Return cgroup rules for host character devices that reach the container by other means, such as a disk mount."""
     found = (node.stat() for node in nodes if node.is_char_device())
     return [Access(_rule("c", one.st_rdev)) for one in found]
 
@@ -129,20 +142,22 @@ def _is_node(path: Path, kind: int, numbers: int) -> bool:
 
 
 def _numbers(plug: Plug, kind: int, word: str) -> tuple[int, int, int]:
-    """Major, minor, and the inode of the host's node if they come from there."""
+    """Return the major and minor numbers, and the inode of the source node (0 if the numbers are configured)."""
     device = plug.entry
     if device.get("major"):
         path = device.get("path") or device["source"]
         return _integer(device, "major", path), _integer(device, "minor", path), 0
     source = _source(device)
-    if sources.in_pool(source, plug.pools):  # A link there, or a node of an image, could name any device of the host.
-        raise DriverError(f"Source '{source}' of device '{plug.name}' lies in a storage pool: give major and minor")
+    if sources.in_pool(source, plug.pools):  # A symlink or node in a pool could refer to any host device.
+        raise DriverError(
+            f"Source '{source}' of device '{plug.name}' is inside a storage pool. Specify major and minor instead"
+        )
     try:
         found = source.stat()
     except OSError:
         raise DriverError(f"Missing source '{source}' for device '{plug.name}'") from None
     if stat.S_IFMT(found.st_mode) != kind:
-        raise DriverError(f"Source '{source}' of device '{plug.name}' is no {word} device")
+        raise DriverError(f"Source '{source}' of device '{plug.name}' is not a {word} device")
     return os.major(found.st_rdev), os.minor(found.st_rdev), found.st_ino
 
 
@@ -154,19 +169,29 @@ def _integer(device: Device, key: str, path: str) -> int:
 
 
 def parse_mode(value: str, path: str) -> int:
-    """Permissions as octal digits, of what `path` names. DriverError with LXD's words."""
+    """Parse an octal file mode. `path` identifies the device in the error message.
+
+    Raises:
+        DriverError: The value is not a valid mode.
+    """
     if not re.fullmatch(r"0*[0-7]{1,4}", value):
         raise DriverError(f"Bad mode {value} in device {path}")
     return int(value, 8)
 
 
 _KEYS = (
-    Key("source", extension="unix_device_rename", doc="The node on the host"),
-    Key("path", doc="The node in the container"),
+    Key("source", extension="unix_device_rename", doc="Path of the device node on the host"),
+    Key("path", doc="Path of the device node inside the container"),
     Key("major"),
     Key("minor"),
     *OWNER_KEYS,
-    Key("required", boolean, "true", extension="unix_device_hotplug", doc="Whether it must be on the host"),
+    Key(
+        "required",
+        boolean,
+        "true",
+        extension="unix_device_hotplug",
+        doc="Whether the source must exist when the container starts",
+    ),
 )
 UNIX_CHAR = DeviceType("unix-char", _KEYS, _check, start, look=_look, is_there=is_there, watched=_watched)
 UNIX_BLOCK = DeviceType("unix-block", _KEYS, _check, start, look=_look, is_there=is_there, watched=_watched)

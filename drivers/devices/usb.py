@@ -1,6 +1,4 @@
-"""USB devices by vendor and product (spec/config-keys.md 6, "usb"): the nodes of all that match, as they come and go.
-
-Owns what matches on the host; refuses to make nodes (`unix.py` does)."""
+"""The `usb` device type: hotplugs the device nodes of all USB devices that match a vendor and product ID."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,8 +18,10 @@ def _check(device: Device) -> None:
 
 
 def _start(plug: Plug) -> list[Part]:
-    """The nodes of all that match now, none is fine. One that cannot be made (it was just pulled out) is left out, or
-    fails where the device is `required`."""
+    """Pass all currently matching USB devices, if any, to the container.
+
+    A device that was just unplugged is skipped, unless `required` is set.
+    """
     parts: list[Part] = []
     for node in _matching(plug.entry):
         try:
@@ -33,7 +33,7 @@ def _start(plug: Plug) -> list[Part]:
 
 
 def _matching(device: Device) -> Iterator[Path]:
-    """The nodes of the devices with the vendor, and the product if one is given. Interfaces have no numbers."""
+    """Yield the nodes of USB devices with the configured vendor and product ID. USB interface entries are skipped."""
     for found in sorted(_DEVICES.glob("*")):
         try:
             vendor, product, bus, number = ((found / name).read_text().strip() for name in _NUMBERS)
@@ -44,15 +44,15 @@ def _matching(device: Device) -> Iterator[Path]:
 
 
 def _watched(device: Device, pools: Path) -> list[Path]:
-    """Buses, and what is on each of them."""
+    """Return paths that make the watcher notice new USB buses and new devices on each bus."""
     return [_NODES / "bus", *(bus / "device" for bus in _NODES.glob("*"))]
 
 
 _NUMBERS = ("idVendor", "idProduct", "busnum", "devnum")
 _KEYS = (
-    Key("vendorid", doc="Four hexadecimal digits"),
-    Key("productid", doc="Four hexadecimal digits; any when absent"),
+    Key("vendorid", doc="USB vendor ID (four hexadecimal digits)"),
+    Key("productid", doc="USB product ID (four hexadecimal digits); any product if unset"),
     *OWNER_KEYS,
-    Key("required", boolean, "false", doc="Whether a node that cannot be made fails the start"),
+    Key("required", boolean, "false", doc="Whether the start fails if a device node cannot be created"),
 )
 USB = DeviceType("usb", _KEYS, _check, _start, watched=_watched, many=True)

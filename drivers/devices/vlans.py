@@ -1,7 +1,8 @@
-"""Interfaces of the host for VLANs, made for nics and removed with the last nic that needs them.
+"""Create host VLAN interfaces for NICs, and delete each with the last NIC that uses it.
 
-Owns a file that notes them for each nic, among what the host keeps for its container; refuses those that somebody else
-has made."""
+Every such NIC has a state file in its container's device directory. VLAN interfaces created by others are never
+deleted.
+"""
 
 import threading
 from pathlib import Path
@@ -11,15 +12,18 @@ from lxdnode.drivers.devices import links
 from lxdnode.drivers.devices.device import Plug
 
 KIND = "vlan"
-"""Of the file that notes an interface, whose name is its last part."""
+"""File name prefix of a VLAN's state file. The last field of the name is the interface."""
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 _lock = threading.Lock()
-"""Held from the look at the notes of others until the interface is made or removed."""
+"""Held from checking other NICs' state files until the interface is created or deleted."""
 
 
 def make(plug: Plug, parent: str, number: int) -> str:
-    """The host's interface for a VLAN of `parent`: the one that there is, or a new `PARENT.NUMBER`. Blocks.
-    DriverError."""
+    """Return the host's VLAN interface on `parent`, creating `PARENT.NUMBER` if there is none. Blocks.
+
+    Raises:
+        DriverError: The interface could not be created.
+    """
     note = plug.keep(KIND, f"{parent}.{number}")
     with _lock:
         found = links.find_vlan(parent, number)
@@ -29,10 +33,13 @@ def make(plug: Plug, parent: str, number: int) -> str:
 
 
 def remove(note: Path) -> None:
-    """Removes the interface that a file notes, and the file. Blocks. DriverError.
+    """Delete a VLAN state file, and the interface if no other NIC uses it. Blocks.
 
-    It stays when another nic needs it, and when it is the host's own by now: made anew after a reboot, or given an
-    address."""
+    The interface is kept if the host has taken it over: it was recreated after a reboot or has an IP address.
+
+    Raises:
+        DriverError: The interface could not be deleted.
+    """
     interface = unquote(note.name.rpartition(".")[2])
     with _lock:
         is_ours = note.exists() and note.read_text() == _BOOT.read_text()
@@ -42,6 +49,6 @@ def remove(note: Path) -> None:
 
 
 def _is_noted(note: Path) -> bool:
-    """Whether any nic of any container has noted the same interface."""
+    """Return whether any NIC of any container has a state file for the same VLAN interface."""
     last = note.name.rpartition(".")[2]
     return any(other.name.rpartition(".")[2] == last for other in note.parent.parent.glob(f"*/{KIND}.*"))

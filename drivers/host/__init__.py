@@ -1,1 +1,1 @@
-"""What this machine is: its control groups, processors, memory and id ranges."""
+"""Linux kernel interfaces: cgroups, mounts, ID maps, processes and hardware information."""

@@ -1,4 +1,4 @@
-"""The capabilities of the calling thread (capset(2)), which Python has no words for."""
+"""Wrappers for capget(2) and capset(2), which the standard library lacks."""
 
 import ctypes
 import os
@@ -8,18 +8,18 @@ from typing import Any
 
 _VERSION = 0x20080522
 _Sets = ctypes.c_uint32 * 6
-"""Effective, permitted and inheritable: their lower halves, then their upper ones."""
+"""Effective, permitted and inheritable sets: first their low 32 bits, then their high 32 bits."""
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def keep(bits: int) -> None:
-    """This thread gives up all but some of the first 32 for good. OSError."""
+    """Permanently drop all capabilities of the calling thread except the 32-bit mask `bits`."""
     _call(_libc.capset, _Sets(bits, bits))
 
 
 @contextmanager
 def none() -> Iterator[None]:
-    """This thread has no effective capabilities during the block. OSError."""
+    """Clear the calling thread's effective capabilities for the duration of the `with` block."""
     before = _Sets()
     _call(_libc.capget, before)
     _call(_libc.capset, _Sets(0, *before[1:3], 0, *before[4:]))

@@ -1,6 +1,7 @@
-"""Mounts that are in no place yet: the kernel's calls that copy one, change it, and put it in its place.
+"""Wrappers for the Linux mount API: open_tree, fsopen, fsmount, move_mount and mount_setattr.
 
-Owns their numbers; refuses to know what is mounted, and for whom. All raise OSError."""
+A detached mount is represented by a file descriptor. Failures raise `OSError`.
+"""
 
 import ctypes
 import os
@@ -12,7 +13,7 @@ _FROM_EMPTY, _TO_EMPTY = 0x4, 0x40
 _DETACH, _NO_FOLLOW = 2, 8
 _READ_ONLY, _NO_SET_ID, _NO_DEVICES, _IDMAP, _NO_LINKS = 0x1, 0x2, 0x4, 0x00100000, 0x00200000
 PROPAGATION: dict[str, int] = {"unbindable": 1 << 17, "private": 1 << 18, "slave": 1 << 19, "shared": 1 << 20}
-"""How mounts below one, and below its source, tell each other of changes."""
+"""Mount propagation flags by name."""
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -21,13 +22,13 @@ class _Attributes(ctypes.Structure):
 
 
 def copy(source: str | os.PathLike[str], *, recursive: bool = False) -> int:
-    """A detached copy of the mount that shows a path, from there on; `recursive`: with those below."""
+    """Return a detached bind mount of a path, including its submounts if `recursive` is set."""
     flags = _CLONE | os.O_CLOEXEC | (_RECURSIVE if recursive else 0)
     return _call(_OPEN_TREE, _CWD, os.fsencode(source), flags)
 
 
 def new(kind: str) -> int:
-    """A detached mount of a new file system that needs no source, such as `tmpfs`."""
+    """Return a detached mount of a new file system that needs no source, such as `tmpfs`."""
     context = _call(_FSOPEN, kind.encode(), _CLOSE_ON_EXEC)
     try:
         _call(_FSCONFIG, context, _CREATE, None, None, 0)
@@ -37,7 +38,7 @@ def new(kind: str) -> int:
 
 
 def place(tree: int, target: int | str | os.PathLike[str]) -> None:
-    """Mounts a detached copy on a path, or on what a descriptor names."""
+    """Attach a detached mount at a path or file descriptor."""
     if isinstance(target, int):
         _call(_MOVE_MOUNT, tree, b"", target, b"", _FROM_EMPTY | _TO_EMPTY)
     else:
@@ -45,38 +46,38 @@ def place(tree: int, target: int | str | os.PathLike[str]) -> None:
 
 
 def take_away(target: str | os.PathLike[str]) -> None:
-    """Takes all mounts from a path, also while they are in use; nothing where the kernel takes none."""
+    """Lazily unmount everything mounted at a path. Errors are ignored."""
     while not _libc.umount2(os.fsencode(target), _DETACH | _NO_FOLLOW):
         continue
 
 
 def propagate(tree: int, kind: str, *, recursive: bool = False) -> None:
-    """Sets one of PROPAGATION."""
+    """Set a mount's propagation type to one of the keys of `PROPAGATION`."""
     _change(tree, recursive, _Attributes(propagation=PROPAGATION[kind]))
 
 
 def make_read_only(tree: int, *, recursive: bool = False) -> None:
-    """Has nobody write through it."""
+    """Make a mount read-only."""
     _change(tree, recursive, _Attributes(set=_READ_ONLY))
 
 
 def ignore_set_ids(tree: int, *, recursive: bool = False) -> None:
-    """Has no program there give its owner's ids, or capabilities, to who runs it."""
+    """Set `nosuid` on a mount, which disables setuid bits and file capabilities."""
     _change(tree, recursive, _Attributes(set=_NO_SET_ID))
 
 
 def ignore_nodes(tree: int, *, recursive: bool = False) -> None:
-    """Has no node there open a device."""
+    """Set `nodev` on a mount, which disables its device nodes."""
     _change(tree, recursive, _Attributes(set=_NO_DEVICES))
 
 
 def follow_no_links(tree: int, *, recursive: bool = False) -> None:
-    """Has nobody who takes a way through it follow a link there."""
+    """Set `nosymfollow` on a mount, so that its symlinks are not followed."""
     _change(tree, recursive, _Attributes(set=_NO_LINKS))
 
 
 def map_owners(tree: int, namespace: int, *, recursive: bool = False) -> None:
-    """Shows owners as the user namespace of a descriptor has them."""
+    """Make a mount ID-mapped, using the user namespace descriptor `namespace`."""
     _change(tree, recursive, _Attributes(set=_IDMAP, namespace=namespace))
 
 
@@ -86,7 +87,7 @@ def _change(tree: int, recursive: bool, attributes: _Attributes) -> None:
 
 
 def _call(number: int, *arguments: object) -> int:
-    """What the call of a number returns, for which Python has no function."""
+    """Invoke a system call by number and return its result, or raise `OSError`."""
     found = _libc.syscall(number, *arguments)
     if found < 0:
         error = ctypes.get_errno()

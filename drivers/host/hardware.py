@@ -1,6 +1,4 @@
-"""What this machine has: sockets, cores and threads of its processors, and memory.
-
-Owns what /proc and /sys say of them; refuses to know what of it a container may use (`limits.py` does)."""
+"""Read the host's CPU topology and memory size from /proc and /sys."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,7 +10,7 @@ _SYSTEM = Path("/sys/devices/system/cpu")
 
 @dataclass(frozen=True)
 class Socket:
-    """One processor chip. `frequency` and `turbo` in MHz, 0 = not known; `vendor` and `model` are empty then."""
+    """A CPU socket. `frequency` and `turbo` are in MHz. Unknown values are 0 or empty."""
 
     cores: int
     threads: int
@@ -23,7 +21,7 @@ class Socket:
 
 
 def sockets() -> list[Socket]:
-    """The sockets of the processors that are on line."""
+    """Return the sockets of the online CPUs."""
     chips: dict[str, list[Mapping[str, str]]] = {}
     for block in _INFORMATION.read_text().strip().split("\n\n"):
         found = {name.strip(): value.strip() for name, _, value in (line.partition(":") for line in block.splitlines())}
@@ -49,23 +47,23 @@ def _topology(processor: str, name: str) -> str:
 
 
 def _turbo(processor: str) -> float:
-    """MHz, of kHz."""
+    """Return a CPU's maximum frequency in MHz, or 0 if unknown."""
     path = _SYSTEM / f"cpu{processor}" / "cpufreq" / "cpuinfo_max_freq"
     return int(path.read_text()) / 1000 if path.exists() else 0
 
 
 def memory() -> int:
-    """Bytes of memory that the kernel manages."""
+    """Return the host's total memory in bytes."""
     return _information()["MemTotal"]
 
 
 def memory_usage() -> tuple[int, int]:
-    """Bytes (used, total); what the kernel keeps of files is not in use."""
+    """Return the host's used and total memory in bytes. Page cache and buffers do not count as used."""
     found = _information()
     return found["MemTotal"] - found["MemFree"] - found["Cached"] - found["Buffers"], found["MemTotal"]
 
 
 def _information() -> dict[str, int]:
-    """The sizes in /proc/meminfo, in bytes."""
+    """Return the sizes in /proc/meminfo, in bytes."""
     lines = (line.split() for line in Path("/proc/meminfo").read_text().splitlines())
     return {words[0].rstrip(":"): int(words[1]) * 1024 for words in lines if words[2:] == ["kB"]}

@@ -1,9 +1,8 @@
-"""Id maps: which ids of this host stand for a container's (spec/containers.md 14), and mounts that show files with the
-owners of one, so that nothing must be shifted on the disk.
+"""UID/GID maps between the host and containers, and ID-mapped mounts that avoid shifting files on disk.
 
-Owns the host's ranges, the form of a map and LXD's words for a wrong one, and the probe whether the kernel can do so:
-names of file systems do not tell (ext4, btrfs, tmpfs and xfs can, overlay cannot, ZFS by version). Refuses to shift
-files."""
+Support for ID-mapped mounts is probed, because the file system type is not conclusive: ext4, btrfs, tmpfs and XFS have
+it, overlayfs does not, and ZFS depends on its version.
+"""
 
 import errno
 import fcntl
@@ -25,7 +24,7 @@ _NS_GET_USERNS = 0xB701
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One mapped range, under the names that LXD stores: host ids from Hostid on stand for Nsid on."""
+    """One range of an ID map, with LXD's field names. Host IDs from `Hostid` map to container IDs from `Nsid`."""
 
     Isuid: bool
     Isgid: bool
@@ -34,7 +33,7 @@ class Entry(msgspec.Struct, frozen=True):
     Maprange: int
 
     def lxc(self) -> list[str]:
-        """The lines of the LXC configuration: `u 0 100000 65536`."""
+        """Return this range as `lxc.idmap` values, such as `u 0 100000 65536`."""
         kinds = [("u", self.Isuid), ("g", self.Isgid)]
         return [f"{kind} {self.Nsid} {self.Hostid} {self.Maprange}" for kind, on in kinds if on]
 
@@ -43,47 +42,52 @@ IdMap = tuple[Entry, ...]
 _MAP = msgspec.json.Decoder(tuple[Entry, ...])
 _NO_ACCOUNT = 65535
 _MOST = 2 * 340
-"""Entries that the kernel takes, for users and for groups."""
+"""The kernel's limit on ID map entries, for UIDs and GIDs together."""
 
 
 @dataclass(frozen=True)
 class Range:
-    """Host ids from `base` on that containers may use."""
+    """A range of host IDs, starting at `base`, that containers may use."""
 
     base: int
     size: int
 
     def whole(self) -> IdMap:
-        """The map of a container that uses all of it."""
+        """Return an ID map that covers the entire range."""
         return (Entry(True, False, self.base, 0, self.size), Entry(False, True, self.base, 0, self.size))
 
     def part(self, base: int, size: int) -> IdMap:
-        """The map of an isolated container."""
+        """Return the ID map of an isolated container that uses `size` host IDs from `base`."""
         return Range(base, size).whole()
 
 
 def decode(text: str) -> IdMap:
-    """A map from its JSON text; "" and "[]" are the empty one (privileged, or nothing shifted). DriverError for what is
-    none: it may have come with a container, and a long one would take hours for the owners of many files."""
+    """Parse an ID map from JSON. "" and "[]" give the empty map (privileged or unshifted).
+
+    Raises:
+        DriverError: The map is malformed or too long. It may be untrusted, and shifting files with a huge map would
+            take hours.
+    """
     try:
         found = _MAP.decode(text) if text else ()
     except (msgspec.DecodeError, RecursionError) as error:
         raise DriverError(f"Invalid id map: {error}") from None
     if len(found) > _MOST:
-        raise DriverError(f"Invalid id map: it has {len(found)} entries, and the kernel takes {_MOST} at most")
+        raise DriverError(f"Invalid id map: it has {len(found)} entries, but the kernel allows at most {_MOST}")
     return found
 
 
 def encode(entries: IdMap) -> str:
-    """The JSON text that volatile.idmap.next and volatile.last_state.idmap hold."""
+    """Serialize an ID map to the JSON stored in `volatile.idmap.next` and `volatile.last_state.idmap`."""
     return msgspec.json.encode(entries).decode()
 
 
 def host_range(subuid: Path = Path("/etc/subuid"), subgid: Path = Path("/etc/subgid")) -> Range | None:
-    """The range of root on this host, or None: then only privileged containers can run.
+    """Return root's subordinate ID range, or None if there is none and only privileged containers can run.
 
-    First entry of at least 65536 ids in each file; without both files the default range. The two must agree, as
-    one base serves both kinds: the part that they share is taken."""
+    This is the overlap of root's first entries with at least 65536 IDs in /etc/subuid and /etc/subgid, because UIDs and
+    GIDs share one base. If neither file exists, a default range is used.
+    """
     if not subuid.exists() and not subgid.exists():
         return Range(1_000_000, 1_000_000_000)
     uids, gids = _first(subuid), _first(subgid)
@@ -104,18 +108,24 @@ def _first(path: Path) -> Range | None:
 
 
 def to_host(entries: IdMap, uid: int, gid: int) -> tuple[int, int]:
-    """The host's ids of a container's user and group. DriverError for ids that the map does not hold."""
+    """Translate a container UID and GID to host IDs.
+
+    Raises:
+        DriverError: An ID is not in the map.
+    """
     return _shift(entries, uid, "Isuid", True), _shift(entries, gid, "Isgid", True)
 
 
 def to_container(entries: IdMap, uid: int, gid: int) -> tuple[int, int]:
-    """The container's ids of a user and group of the host; 65534 (nobody) for those that are not mapped."""
+    """Translate a host UID and GID to container IDs. Unmapped IDs become 65534 (nobody)."""
     return _shift(entries, uid, "Isuid", False), _shift(entries, gid, "Isgid", False)
 
 
 def unused_ids(entries: IdMap) -> tuple[int, int]:
-    """A user and a group of the host that a map holds, and that are no account's: those of the id 65535 inside, which
-    is -1 to old programs, or of the highest below it. Root's for the empty map."""
+    """Return a mapped host UID and GID that no container user should have. The empty map gives root.
+
+    They correspond to container ID 65535, which is -1 to 16-bit programs, or to the highest mapped ID below it.
+    """
 
     def highest(kind: str) -> int:
         ends = (one.Nsid + one.Maprange - 1 for one in entries if getattr(one, kind) and one.Nsid <= _NO_ACCOUNT)
@@ -125,15 +135,15 @@ def unused_ids(entries: IdMap) -> tuple[int, int]:
 
 
 def holds(entries: IdMap, uid: int) -> bool:
-    """Whether a user of the host is one of a map."""
+    """Return whether an ID map contains a host UID."""
     return any(entry.Isuid and entry.Hostid <= uid < entry.Hostid + entry.Maprange for entry in entries)
 
 
 _NOBODY = 65534
 _LARGEST = 2**32 - 2
-"""The kernel's largest id: one more means "no id", and changes no owner."""
+"""The largest valid ID. The next value is -1, which makes chown leave the owner unchanged."""
 UNCHANGED: IdMap = (Entry(True, True, 0, 0, _LARGEST + 1),)
-"""The map of a mount that shows all owners as they are, and counts as one with mapped owners all the same."""
+"""Identity map, for a mount that must count as ID-mapped but shows ownership unchanged."""
 
 
 def _shift(entries: IdMap, number: int, kind: str, outward: bool) -> int:
@@ -144,7 +154,7 @@ def _shift(entries: IdMap, number: int, kind: str, outward: bool) -> int:
 
 
 def _find(entries: IdMap, number: int, kind: str, outward: bool) -> int | None:
-    """None also for what is no id: whoever sends a container says by which map its files are shifted."""
+    """Translate one ID, or return None if it is unmapped or the result is invalid. The map may be untrusted."""
     found = None if entries else number
     for entry in entries:
         base, other = (entry.Nsid, entry.Hostid) if outward else (entry.Hostid, entry.Nsid)
@@ -158,8 +168,11 @@ Translate = Callable[[int, int], tuple[int, int]]
 
 
 def translator(old: IdMap, new: IdMap) -> Translate:
-    """What gives the host's user and group by another map. -1, which `chown` leaves as it is, for those that one of the
-    maps does not hold: so they are the same again when the first map is back (LXD's way)."""
+    """Return a function that translates a host UID and GID from the map `old` to the map `new`.
+
+    IDs missing from either map become -1, which chown leaves unchanged. As in LXD, such files are therefore correct
+    again when the old map is restored.
+    """
 
     def of(kind: str) -> Callable[[int], int]:
         inward, outward = _finder(old, kind, False), _finder(new, kind, True)
@@ -175,7 +188,7 @@ def translator(old: IdMap, new: IdMap) -> Translate:
 
 
 def _finder(entries: IdMap, kind: str, outward: bool) -> Callable[[int], int | None]:
-    """`_find` for many ids: it asks one entry only. Another server may send hundreds, and as many ids in each ACL."""
+    """Return a version of `_find` that uses binary search. An untrusted map and each ACL can have hundreds of entries."""
     by_base = {one.Nsid if outward else one.Hostid: one for one in reversed(entries) if getattr(one, kind)}
     bases = sorted(by_base)
 
@@ -187,14 +200,18 @@ def _finder(entries: IdMap, kind: str, outward: bool) -> Callable[[int], int | N
 
 
 def is_same(one: IdMap, other: IdMap) -> bool:
-    """Whether two maps say the same, in whatever order and entries."""
+    """Return whether two ID maps are equal, ignoring order and whether UID and GID entries are combined."""
     return sorted(line for entry in one for line in entry.lxc()) == sorted(
         line for entry in other for line in entry.lxc()
     )
 
 
 def parse_raw(text: str) -> list[Entry]:
-    """The entries of raw.idmap: `both|uid|gid HOST[-END] CONTAINER[-END]` lines. ValueError with LXD's words."""
+    """Parse `raw.idmap`, whose lines have the form `both|uid|gid HOST[-END] CONTAINER[-END]`.
+
+    Raises:
+        ValueError: A line is invalid.
+    """
     entries: list[Entry] = []
     for line in text.splitlines():
         if not line:
@@ -220,7 +237,11 @@ def _ids(text: str) -> range:
 
 
 def insert(entries: IdMap, extra: Iterable[Entry]) -> IdMap:
-    """Puts the entries of raw.idmap into a map, which is cut where they fall. ValueError with LXD's words."""
+    """Merge `raw.idmap` entries into an ID map, splitting the ranges that they overlap.
+
+    Raises:
+        ValueError: A host ID is already mapped.
+    """
     for new in extra:
         for old in entries:
             if (
@@ -239,7 +260,7 @@ def _same_kind(one: Entry, other: Entry) -> bool:
 
 
 def _around(old: Entry, new: Entry) -> Sequence[Entry]:
-    """What is left of `old` when `new` takes its place inside the container, split by kind where they differ."""
+    """Return what remains of `old` after removing the container IDs of `new`, as separate UID and GID entries."""
     kept: list[Entry] = []
     for uid, gid in ((True, False), (False, True)):
         if not ((old.Isuid and uid) or (old.Isgid and gid)):
@@ -263,7 +284,7 @@ def _around(old: Entry, new: Entry) -> Sequence[Entry]:
 
 
 def of_process(pid: int) -> IdMap:
-    """The map that is in force for a process; the empty one when it has the host's ids."""
+    """Return the ID map of a process, or the empty map if it uses the host's IDs."""
     maps = ((True, False, "uid_map"), (False, True, "gid_map"))
     found = tuple(
         Entry(is_uid, is_gid, Hostid=host, Nsid=inside, Maprange=size)
@@ -276,22 +297,26 @@ def of_process(pid: int) -> IdMap:
 
 
 def of_container(init: int) -> IdMap:
-    """The map of the container of an init. DriverError when root inside has let that enter another user namespace: the
-    map there may be any, also that of a privileged container."""
+    """Return the ID map of the container whose init process has the PID `init`.
+
+    Raises:
+        DriverError: Init has entered another user namespace, whose map could be anything, even that of a privileged
+            container.
+    """
     found = of_process(init)
-    # Looked at only now, as there is no way back.
+    # Check after reading the map: a process cannot return to a parent user namespace.
     if not os.path.samestat(_home(init), Path(f"/proc/{init}/ns/user").stat()):
-        raise DriverError("The container's init has left its user namespace: start the container again")
+        raise DriverError("The container's init process has left its user namespace. Restart the container")
     return found
 
 
 def has_map(init: int) -> bool:
-    """Whether the container of an init has a user namespace of its own, wherever its init is now."""
+    """Return whether a container has its own user namespace, even if its init has since entered another one."""
     return not os.path.samestat(_home(init), Path("/proc/self/ns/user").stat())
 
 
 def _home(init: int) -> os.stat_result:
-    """The user namespace that owns the process namespace of an init, which that cannot leave."""
+    """Return the stat result of the user namespace that owns init's PID namespace, which init cannot leave."""
     with open(f"/proc/{init}/ns/pid", "rb") as processes:
         owner = fcntl.ioctl(processes, _NS_GET_USERNS)
     try:
@@ -300,22 +325,25 @@ def _home(init: int) -> os.stat_result:
         os.close(owner)
 
 
-# Mounts with mapped owners.
+# ID-mapped mounts.
 
 _known: dict[tuple[int, int], bool] = {}
-"""By the number and the id of a file system: the number alone passes to another one when this has gone."""
+"""Probe results by device number and file system ID. The device number alone can be reused."""
 _REFUSALS = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM)
 
 
 def can_map(path: Path) -> bool:
-    """Whether an idmapped mount of the file system of `path` works; tried once for each. Blocks for some ms.
-    DriverError when it cannot be tried now: root in a container can use up the host's namespaces."""
+    """Return whether the file system of `path` supports ID-mapped mounts. Cached; the first call blocks briefly.
+
+    Raises:
+        DriverError: The probe could not run, for example because a container exhausted the host's namespaces.
+    """
     which = path.stat().st_dev, os.statvfs(path).f_fsid
     if which not in _known:
         try:
             _known[which] = _try(path)
         except OSError as error:
-            words = f"The host has no namespace to try a mount of {path} with mapped owners"
+            words = f"Failed to create a user namespace to test ID-mapped mounts of {path}"
             raise DriverError(f"{words}: {error.strerror}") from None
     return _known[which]
 
@@ -333,9 +361,13 @@ def _try(path: Path) -> bool:
 
 
 def mount(path: Path, target: Path, entries: IdMap, readonly: bool = False) -> None:
-    """Mounts the tree of `path` at the new directory `target`, with the owners that a map makes of them (the empty one:
-    as they are): what a container sees of its idmapped root. Nodes open no devices there. DriverError. Blocks for some
-    ms."""
+    """Create the directory `target` and mount `path` there, ID-mapped and `nodev`. Blocks briefly.
+
+    This shows ownership as a container sees it in its ID-mapped root. The empty map leaves ownership unchanged.
+
+    Raises:
+        DriverError: The mount failed.
+    """
     target.mkdir(exist_ok=True)
     try:
         tree = _tree(path, entries, readonly)
@@ -344,21 +376,21 @@ def mount(path: Path, target: Path, entries: IdMap, readonly: bool = False) -> N
         finally:
             os.close(tree)
     except OSError as error:
-        raise DriverError(f"{path} cannot be mounted on {target}: {error.strerror}") from None
+        raise DriverError(f"Failed to mount {path} on {target}: {error.strerror}") from None
 
 
 def unmount(target: Path) -> None:
-    """Takes such a mount away, for who comes from now on; nothing when it is not there."""
+    """Lazily unmount an ID-mapped mount and remove its mount point, if it exists."""
     detached.take_away(target)
     with suppress(FileNotFoundError):
         target.rmdir()
 
 
 def _tree(path: Path, entries: IdMap, readonly: bool = False) -> int:
-    """A detached mount of a tree with mapped owners. OSError where the kernel cannot."""
+    """Return a detached ID-mapped mount of a path, or raise `OSError` if the kernel does not support it."""
     tree = detached.copy(path)
     try:
-        detached.propagate(tree, "private")  # Else its end would take what the host has mounted below.
+        detached.propagate(tree, "private")  # Otherwise unmounting it would propagate to the host's submounts.
         detached.ignore_nodes(tree)
         if readonly:
             detached.make_read_only(tree)
@@ -373,12 +405,12 @@ def _tree(path: Path, entries: IdMap, readonly: bool = False) -> int:
 
 @contextmanager
 def _namespace(entries: IdMap) -> Iterator[int]:
-    """A user namespace with a map, held by a process that ends when we close its input."""
+    """Yield a descriptor of a new user namespace with the given ID map, held open by a helper process."""
     with subprocess.Popen(["unshare", "--user", "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin and process.stdout
         process.stdin.write(b"\n")
         process.stdin.flush()
-        process.stdout.readline()  # It runs: the namespace is there.
+        process.stdout.readline()  # Once cat echoes, the namespace exists.
         lines = [line.split(" ", 1) for entry in entries for line in entry.lxc()]
         for kind, file in (("u", "uid_map"), ("g", "gid_map")):
             Path(f"/proc/{process.pid}/{file}").write_text("".join(f"{rest}\n" for own, rest in lines if own == kind))

@@ -1,7 +1,7 @@
-"""The immutable and append-only inode flags (ioctl_iflags(2)).
+"""Read and clear the immutable and append-only inode flags (ioctl_iflags(2)).
 
-Even root cannot delete, rename, overwrite or chown a file that has one of them. They are set with `chattr`, on the host
-or in a privileged container. All functions block, never follow symlinks, and raise OSError.
+Even root cannot delete, rename, overwrite or chown a file that has either flag. They are set with `chattr`, on the host
+or in a privileged container. All functions block, never follow symlinks, and may raise `OSError`.
 """
 
 import ctypes
@@ -25,7 +25,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def is_protected(name: str | Path, directory: int = _AT_FDCWD) -> bool:
-    """Return whether a file exists and is immutable or append-only. An empty name means the descriptor."""
+    """Return whether a file exists and is immutable or append-only. An empty `name` checks the descriptor itself."""
     status = ctypes.create_string_buffer(_STATX_ATTRIBUTES.size)
     if _libc.statx(directory, os.fsencode(name), _AT_SYMLINK_NOFOLLOW | _AT_EMPTY_PATH, 0, status):
         return False
@@ -33,14 +33,14 @@ def is_protected(name: str | Path, directory: int = _AT_FDCWD) -> bool:
 
 
 def clear(name: str | Path, directory: int = _AT_FDCWD) -> None:
-    """Remove both flags from a file, if it has any."""
+    """Clear the immutable and append-only flags of a file, if set."""
     if is_protected(name, directory):
         with suppress(FileNotFoundError), _opened(name, directory) as descriptor:
             _set(descriptor, _get(descriptor) & ~_PROTECTED)
 
 
 def clear_tree(root: Path) -> None:
-    """Remove both flags from a directory and everything in it."""
+    """Clear the immutable and append-only flags of a directory and everything in it."""
     for directory in upwards(root):
         for name in directory.names():
             clear(name, directory.descriptor)
@@ -49,7 +49,7 @@ def clear_tree(root: Path) -> None:
 
 @contextmanager
 def suspended(name: str | Path, directory: int = _AT_FDCWD) -> Iterator[None]:
-    """Remove both flags from a file during the block, and restore them afterwards even if it was renamed."""
+    """Clear a file's immutable and append-only flags during the `with` block, and restore them even after a rename."""
     with ExitStack() as stack:
         if is_protected(name, directory):
             descriptor = stack.enter_context(_opened(name, directory))
@@ -61,7 +61,7 @@ def suspended(name: str | Path, directory: int = _AT_FDCWD) -> Iterator[None]:
 
 @contextmanager
 def _opened(name: str | Path, directory: int) -> Iterator[int]:
-    """Open a regular file or directory. A container may have replaced it with a device node or a FIFO."""
+    """Open a regular file or directory, making sure that a container has not replaced it with a device node or FIFO."""
     with ExitStack() as stack:
         reference = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
         stack.callback(os.close, reference)

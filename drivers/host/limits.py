@@ -1,8 +1,7 @@
-"""What LXD's limits mean on this host: in control group files, of version 1 and 2, and for the processors, which are
-balanced over all containers (spec/config-keys.md 3).
+"""Translate LXD's `limits.*` keys into cgroup v1 or v2 settings, and balance containers across CPUs.
 
-Owns the arithmetic of shares, quotas, swap and processors, and what of the host it needs for that; refuses to write
-(`cgroup.Groups` and the configuration do)."""
+The functions only compute the settings. Callers write them.
+"""
 
 import socket
 from collections import Counter
@@ -15,13 +14,13 @@ from lxdnode.drivers.host import hardware
 from lxdnode.drivers.host.cgroup import Layout, Setting
 
 Allowance = tuple[int, int] | int
-"""(quota, period) in ms, or a percentage."""
+"""A CPU allowance: (quota, period) in milliseconds, or a percentage."""
 _LARGEST_PRIORITY = 10
 _DEFAULT_SHARES = 1024
 
 
 def cpu_time(layout: Layout, allowance: Allowance | None, priority: str) -> list[Setting]:
-    """limits.cpu.allowance and limits.cpu.priority; both unset gives the kernel's defaults."""
+    """Return the cgroup settings for `limits.cpu.allowance` and `limits.cpu.priority`. Unset gives kernel defaults."""
     lower = _LARGEST_PRIORITY - (parse_integer(priority) if priority else _LARGEST_PRIORITY)
     shares, quota, period = _DEFAULT_SHARES - lower, -1, 100_000
     if isinstance(allowance, tuple):
@@ -41,24 +40,29 @@ def cpu_time(layout: Layout, allowance: Allowance | None, priority: str) -> list
 
 
 def cpus(chosen: str) -> list[Setting]:
-    """The processors that a container runs on, as a list such as `0-1,4`; both versions name the file alike."""
+    """Return the cgroup setting that pins a container to a CPU list such as `0-1,4`."""
     return [Setting("cpuset", "cpuset.cpus", chosen)]
 
 
 def processes(limit: str) -> list[Setting]:
-    """limits.processes; unset is `usual_processes`."""
+    """Return the cgroup setting for `limits.processes`, using the default limit if the key is unset."""
     return [Setting("pids", "pids.max", limit or str(usual_processes()))]
 
 
 def usual_processes() -> int:
-    """A quarter of what this host can have: when it has no more, neither the daemon nor anybody else can do anything
-    against the container that took them."""
+    """Return the default process limit: a quarter of the host's maximum.
+
+    If a container used up all PIDs, neither the daemon nor an administrator could stop it.
+    """
     return min(int(Path("/proc/sys/kernel", name).read_text()) for name in ("pid_max", "threads-max")) // 4
 
 
 def disk_weight(layout: Layout, priority: str) -> list[Setting]:
-    """limits.disk.priority; unset is what a group has by itself: 5 in version 1, 1 in version 2. Nothing where the
-    kernel's scheduler has no weights (version 1 without BFQ)."""
+    """Return the cgroup setting for `limits.disk.priority`.
+
+    Unset gives the kernel's default: priority 5 in cgroup v1, 1 in v2. Returns no setting if the I/O scheduler has no
+    weights (v1 without BFQ).
+    """
     if layout.version("blkio") == 1:
         weight = str(max(parse_integer(priority or "5") * 100, 10))
         return [Setting("blkio", "blkio.weight", weight)] if layout.has("blkio", "blkio.weight") else []
@@ -67,7 +71,7 @@ def disk_weight(layout: Layout, priority: str) -> list[Setting]:
 
 @dataclass(frozen=True)
 class Rates:
-    """What a disk may do in a second: bytes and operations, 0 = no limit."""
+    """Disk I/O limits: `read` and `write` in bytes per second, `reads` and `writes` in IOPS. 0 means unlimited."""
 
     read: int = 0
     write: int = 0
@@ -76,20 +80,24 @@ class Rates:
 
 
 def parse_rates(read: str, write: str, both: str) -> Rates:
-    """The rates of a disk's limits.read, limits.write and limits.max, which overrides both."""
+    """Parse a disk's `limits.read`, `limits.write` and `limits.max`. The last overrides the other two."""
     parsed = [_parse_rate(both or value) for value in (read, write)]
     return Rates(parsed[0][0], parsed[1][0], parsed[0][1], parsed[1][1])
 
 
 def _parse_rate(value: str) -> tuple[int, int]:
-    """(bytes, operations)."""
+    """Parse one I/O limit into (bytes per second, IOPS)."""
     if value.endswith("iops"):
         return 0, parse_integer(value.removesuffix("iops"))
     return parse_size(value), 0
 
 
 def disk_rates(layout: Layout, rates: Mapping[str, Sequence[Rates]]) -> list[Setting]:
-    """The rates of block devices (`8:0`), each with those of all disks on it: their average counts, as in LXD."""
+    """Return the cgroup I/O settings for block devices.
+
+    Args:
+        rates: For each block device (`8:0`), the limits of all disks on it. They are averaged, as in LXD.
+    """
     settings: list[Setting] = []
     for device, found in sorted(rates.items()):
         means = {name: _mean(getattr(one, name) for one in found) for name in ("read", "write", "reads", "writes")}
@@ -116,7 +124,7 @@ def _mean(values: Iterable[int]) -> int:
 
 
 def network_priority(layout: Layout, priority: str) -> list[Setting]:
-    """limits.network.priority on every interface of the host; nothing where the kernel has no such controller."""
+    """Return the `limits.network.priority` settings for all host interfaces, or none without the net_prio controller."""
     if layout.version("net_prio") != 1:
         return []
     names = sorted(name for _, name in socket.if_nameindex())
@@ -124,30 +132,35 @@ def network_priority(layout: Layout, priority: str) -> list[Setting]:
 
 
 def memory_size(limit: str) -> int | None:
-    """Bytes of limits.memory; None when unset. A percentage is of the whole host.
+    """Convert `limits.memory` to bytes, or return None if it is unset.
 
-    LXD reads MemTotal's kB as 1000 bytes, and so gives 2.4 % less than the percentage: we give what it says."""
+    A percentage refers to the host's total memory. LXD grants 2.4% less because it reads MemTotal's kB as 1000 bytes;
+    that is not reproduced.
+    """
     if not limit:
         return None
     return hardware.memory() * parse_integer(limit[:-1]) // 100 if limit.endswith("%") else parse_size(limit)
 
 
 def swappiness() -> int:
-    """How readily the host swaps: what a control group of version 1 that says nothing itself has."""
+    """Return the host's `vm.swappiness`, which is the default for v1 cgroups."""
     return int(Path("/proc/sys/vm/swappiness").read_text())
 
 
 def memory(
     layout: Layout, limit: int | None, soft: bool, swap: str, swap_priority: str, swappiness: int
 ) -> list[Setting]:
-    """limits.memory with .enforce, .swap and .swap.priority, in an order that the kernel takes at any time.
-    `swappiness`: the host's, which is in force while the last is unset."""
+    """Return the cgroup settings for the `limits.memory*` keys, in an order that the kernel always accepts.
+
+    Args:
+        swappiness: The host's swappiness, used if `swap_priority` is unset.
+    """
     if layout.version("memory") == 1:
         return _memory_v1(layout, limit, soft, swap, swap_priority, swappiness)
     hard = str(limit) if limit is not None and not soft else "max"
     settings = [Setting("memory", "memory.high", str(limit) if limit is not None and soft else "max")]
     settings.append(Setting("memory", "memory.max", hard))
-    # Version 2 counts swap by itself: LXD's one limit for both is memory.max and no more swap than that.
+    # cgroup v2 accounts swap separately. Approximate LXD's combined limit by allowing as much swap as memory.
     return [*settings, Setting("memory", "memory.swap.max", "0" if is_false(swap) else hard)]
 
 
@@ -170,7 +183,7 @@ def _memory_v1(
 
 
 def parse_cpus(text: str) -> set[int]:
-    """The processors of a list such as `0-3,5`. ValueError for anything else."""
+    """Parse a CPU list such as `0-3,5`, or raise `ValueError`."""
     return {number for numbers in _ranges(text) for number in numbers}
 
 
@@ -181,12 +194,12 @@ def _ranges(text: str) -> Iterator[range]:
 
 
 def render_cpus(chosen: set[int]) -> str:
-    """A set of processors as the kernel reads it: `0,1,10`."""
+    """Format a set of CPUs as a cpuset list such as `0,1,10`."""
     return ",".join(map(str, sorted(chosen)))
 
 
 def usable_cpus(layout: Layout) -> set[int]:
-    """The processors that containers may run on: those of the root group without the isolated ones."""
+    """Return the CPUs available to containers: those of the root cgroup, minus isolated CPUs."""
     mount = layout.hierarchies.get("cpuset") or layout.unified
     isolated = _read_cpus(Path("/sys/devices/system/cpu/isolated"))
     for name in ("cpuset.effective_cpus", "cpuset.cpus.effective", "cpuset.cpus"):
@@ -200,8 +213,10 @@ def _read_cpus(path: Path) -> set[int]:
 
 
 def pinned_cpus(limit: str, available: set[int]) -> set[int] | None:
-    """Those of the processors that limits.cpu names (a client may name a million); None when it is a number of them,
-    unset, or cannot be read."""
+    """Return the available CPUs that `limits.cpu` lists, or None if it is a count, unset or invalid.
+
+    Ranges are not expanded, because they may be huge.
+    """
     if not limit or limit.isdigit():
         return None
     try:
@@ -212,9 +227,13 @@ def pinned_cpus(limit: str, available: set[int]) -> set[int] | None:
 
 
 def balance_cpus(limits: Mapping[str, str], available: set[int]) -> dict[str, set[int]]:
-    """Which processors each container gets, by its limits.cpu: `{"c1": "2", "c2": "0-1", "c3": ""}`.
+    """Assign CPUs to containers according to their `limits.cpu`.
 
-    A list pins; a number takes that many, the least used first (what is pinned counts); unset takes all."""
+    A list pins those CPUs, a count takes the least used CPUs (pinned use included), and an unset limit takes all.
+
+    Args:
+        limits: The limit of each container, such as `{"c1": "2", "c2": "0-1", "c3": ""}`.
+    """
     chosen: dict[str, set[int]] = {}
     use: Counter[int] = Counter()
     for name, limit in limits.items():

@@ -1,19 +1,19 @@
-"""Scales timeouts by the load of the host."""
+"""Scale timeouts by the host's load."""
 
 import os
 from pathlib import Path
 
 _NORMAL_LOAD = 4
-"""Tasks per CPU that the margin of every timeout already covers."""
+"""Tasks per CPU that the unscaled timeouts already allow for."""
 _MAX_FACTOR = 20
-"""A container can raise the load at will, and must not be able to disable timeouts that way."""
+"""Upper bound on scaling, so that a container cannot disable timeouts by raising the load."""
 
 
 def scaled_timeout(seconds: float) -> float:
-    """Return a timeout for work that is given `seconds` on an idle host, stretched in proportion to the load.
+    """Return a timeout that is `seconds` on an idle host and grows in proportion to the load.
 
-    The load average reacts too slowly to a burst, such as 300 containers stopping at once, so the current number of
-    runnable tasks counts as well.
+    The number of runnable tasks is used as well as the load average, which reacts too slowly to bursts such as 300
+    containers stopping at once.
     """
     average, _, _, tasks, _ = Path("/proc/loadavg").read_text().split()
     load = max(float(average), int(tasks.partition("/")[0]))

@@ -1,4 +1,4 @@
-"""Kernel modules that a container needs of this host."""
+"""Load the kernel modules that a container requires (`linux.kernel_modules`)."""
 
 from pathlib import Path
 
@@ -7,7 +7,11 @@ from lxdnode.drivers.errors import DriverError
 
 
 async def load(names: str) -> None:
-    """Loads the modules of a list such as `overlay, nbd`, but those that are there. DriverError with LXD's words."""
+    """Load the kernel modules in a comma-separated list, skipping those that are already loaded.
+
+    Raises:
+        DriverError: modprobe failed.
+    """
     for name in filter(None, (part.strip() for part in names.split(","))):
         if _is_there(name):
             continue

@@ -1,7 +1,7 @@
-"""What is mounted on this host, as the kernel lists it, and which disk is behind a path.
+"""Parse /proc/PID/mountinfo and find the block device that backs a path.
 
-Owns the form of that list. Any account can mount something by FUSE, under a name of any bytes: refuses to take names
-for text."""
+Paths are treated as arbitrary bytes, because any user can create a FUSE mount with any name.
+"""
 
 import os
 import re
@@ -16,7 +16,7 @@ _ESCAPED = re.compile(r"\\([0-7]{3})")
 
 
 class Mounted(NamedTuple):
-    """A mount: its number, and at which `point` it shows what `device` has from `root` on; `source`: what was named."""
+    """One line of mountinfo: mount ID, device number, root within the file system, mount point and source."""
 
     number: str
     device: str
@@ -26,7 +26,7 @@ class Mounted(NamedTuple):
 
 
 def table(process: int | str = "self") -> Iterator[Mounted]:
-    """Each mount that a process sees, this one unless another is given, in the order in which they were made."""
+    """Yield the mounts visible to a process (by default this one), in mount order."""
     for line in os.fsdecode(Path(f"/proc/{process}/mountinfo").read_bytes()).split("\n")[:-1]:
         before, _, after = line.partition(" - ")
         number, _, device, root, point = before.split(" ")[:5]
@@ -34,7 +34,7 @@ def table(process: int | str = "self") -> Iterator[Mounted]:
 
 
 def mounts(process: int | str = "self") -> Iterator[tuple[Path, Path]]:
-    """(mount point, what is mounted there) of each, as `table` has them."""
+    """Yield (mount point, source) for each mount visible to a process."""
     return ((one.point, one.source) for one in table(process))
 
 
@@ -43,10 +43,13 @@ def _path(word: str) -> Path:
 
 
 def disk_of(path: Path) -> str:
-    """`MAJOR:MINOR` of the disk on which a path lies, or that it is; of a partition its disk. DriverError for a file
-    system without a disk of its own (tmpfs, overlay, ZFS)."""
+    """Return `MAJOR:MINOR` of the whole disk that backs a path, block device or partition.
+
+    Raises:
+        DriverError: The file system has no block device of its own (tmpfs, overlayfs, ZFS).
+    """
     number = path.stat().st_rdev if path.is_block_device() else path.stat().st_dev
-    if os.major(number) == 0:  # btrfs gives each subvolume a number of its own.
+    if os.major(number) == 0:  # btrfs gives each subvolume an anonymous device number.
         source = _mounted_source(path)
         if source is None or not source.is_block_device():
             raise DriverError(f"Block device doesn't support quotas: {os.major(number)}:{os.minor(number)}")
@@ -58,7 +61,7 @@ def disk_of(path: Path) -> str:
 
 
 def _mounted_source(path: Path) -> Path | None:
-    """What is mounted where a path lies."""
+    """Return the source of the mount that contains a path."""
     best, found = -1, None
     resolved = path.resolve()
     for point, source in mounts():

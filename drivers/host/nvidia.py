@@ -1,6 +1,4 @@
-"""NVIDIA's runtime for containers: the hook of LXC that passes a driver's files in, and the tool that it needs.
-
-Owns where they are looked for; refuses to know what they do."""
+"""Locate the LXC hook and `nvidia-container-cli`, which pass NVIDIA driver files into containers."""
 
 import os
 import shutil
@@ -10,11 +8,15 @@ from lxdnode.drivers.errors import DriverError
 
 _FOLDER = Path("/usr/share/lxc/hooks")
 ENVIRONMENT = {"NVIDIA_VISIBLE_DEVICES": "none", "NVIDIA_DRIVER_CAPABILITIES": "compute,utility"}
-"""What a container gets to know: devices come by gpu devices, the hook passes the files alone."""
+"""Environment for the hook. It passes only the driver files; GPUs are added as `gpu` devices."""
 
 
 def find_hook() -> Path:
-    """The hook, in LXD_LXC_HOOK or where LXC's packages have it. DriverError with LXD's words."""
+    """Return the path of LXC's NVIDIA hook, in $LXD_LXC_HOOK or the default hook directory.
+
+    Raises:
+        DriverError: The hook or `nvidia-container-cli` is not installed.
+    """
     hook = Path(os.environ.get("LXD_LXC_HOOK") or _FOLDER, "nvidia")
     if not hook.exists():
         raise DriverError("The NVIDIA LXC hook couldn't be found")

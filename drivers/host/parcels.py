@@ -1,8 +1,8 @@
-"""Sockets of the host on which anybody may send open files along with his words (SCM_RIGHTS).
+"""Read and close Unix sockets without being blocked by file descriptors that a peer passes (SCM_RIGHTS).
 
-Owns that none is taken, and that nobody waits for one. The kernel closes what is not taken within the call that reads
-the words, or closes the socket. A TCP connection with SO_LINGER holds that call for as long as its owner likes: it was
-one of the daemon's event loop. Refuses to know what is said."""
+The kernel closes unreceived descriptors inside the `recv` or `close` call. If one is a TCP socket with SO_LINGER, the
+sender can make that call, and so the daemon's event loop, block indefinitely.
+"""
 
 import ctypes
 import socket
@@ -17,16 +17,20 @@ _libc = ctypes.CDLL(None)
 
 
 class Stream:
-    """A connection of such a process, which was accepted."""
+    """An accepted Unix socket connection that rejects passed file descriptors."""
 
     def __init__(self, accepted: trio.socket.SocketType) -> None:
         self._socket = socket.socket(fileno=accepted.detach())
-        # Else one byte can come out of turn, unseen by `_receive`, with files of its own.
+        # Otherwise an out-of-band byte could carry descriptors past `_receive`.
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
         self.send_all = trio.SocketStream(trio.socket.from_stdlib_socket(self._socket)).send_all
 
     async def receive_some(self, most: int) -> bytes:
-        """The next bytes; b"" at the end. trio.BrokenResourceError when files come with them."""
+        """Receive up to `most` bytes, or b"" at EOF.
+
+        Raises:
+            trio.BrokenResourceError: The peer passed file descriptors, or the connection failed.
+        """
         while True:
             await trio.lowlevel.wait_readable(self._socket)
             try:
@@ -37,20 +41,20 @@ class Stream:
                 raise trio.BrokenResourceError(str(error)) from error
 
     def _receive(self, most: int) -> bytes:
-        """Looks before it takes anything: what is looked at stays open."""
+        """Receive data after checking for descriptors with MSG_PEEK, which does not close them."""
         data, _, flags, _ = self._socket.recvmsg(most, 0, socket.MSG_PEEK)
         if flags & socket.MSG_CTRUNC:
-            raise ConnectionAbortedError("It sends open files")
+            raise ConnectionAbortedError("The peer sent file descriptors, which are not accepted")
         return self._socket.recv(len(data)) if data else b""
 
     def close(self) -> None:
-        """Closes it; nothing when it is closed already."""
+        """Close the connection if it is still open."""
         close(self._socket)
 
 
 @contextmanager
 def closing(own: socket.socket) -> Iterator[None]:
-    """Closes a socket at the end of the block."""
+    """Close a Unix socket without blocking when the `with` block exits."""
     try:
         yield
     finally:
@@ -58,10 +62,11 @@ def closing(own: socket.socket) -> Iterator[None]:
 
 
 def close(own: socket.socket) -> None:
-    """Closes a socket, also one that listens: what nobody has accepted may have brought files, too.
+    """Close a connected or listening Unix socket without blocking on descriptors queued in it.
 
-    A thread has all files of this process for itself meanwhile, so that ours is not the last one, and ends: the kernel
-    waits for nothing then. Rejected: a thread that closes the socket, and may be held for ever."""
+    A helper thread unshares the descriptor table and exits after we close our copy. The last reference is thus dropped
+    by an exiting task, for which the kernel ignores SO_LINGER. A thread that simply called `close` could block forever.
+    """
     trio.lowlevel.notify_closing(own)
     has_files, is_closed = allocate_lock(), allocate_lock()
     has_files.acquire()
@@ -72,7 +77,7 @@ def close(own: socket.socket) -> None:
         has_files.release()
         is_closed.acquire()
 
-    with suppress(RuntimeError):  # The host has no room for one more.
+    with suppress(RuntimeError):  # No more threads can be started.
         start_new_thread(hold, ())
         has_files.acquire()
     own.close()

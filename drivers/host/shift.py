@@ -1,7 +1,8 @@
-"""Changes the owners of a whole tree from one id map to another, where the kernel cannot map them by the mount.
+"""Shift file ownership between ID maps, for file systems without ID-mapped mounts.
 
-Owns what a change of owner would lose (set-user-id, capabilities), and the ids in ACLs and capabilities (acl(5),
-linux/capability.h); refuses to run in the daemon's loop: call it from a worker thread."""
+Setuid bits and file capabilities, which chown clears, are preserved, and the IDs in ACLs and capabilities are
+translated (acl(5), linux/capability.h). Call from a worker thread.
+"""
 
 import errno
 import os
@@ -15,26 +16,32 @@ from lxdnode.drivers.host.idmap import IdMap, Translate, holds, translator
 from lxdnode.drivers.host.walk import upwards
 
 _ACLS = ("system.posix_acl_access", "system.posix_acl_default")
-_ENTRY = struct.Struct("<HHI")  # tag, rights, id
+_ENTRY = struct.Struct("<HHI")  # tag, permissions, ID
 _USER, _GROUP = 2, 8
 _CAPABILITIES = "security.capability"
 _WITH_IDS = (*_ACLS, _CAPABILITIES)
 _REVISION, _TWO, _THREE = 0xFF000000, 0x02000000, 0x03000000
 _WITHOUT_ROOT = 20
-"""Bytes of capabilities that count below the host's root user; those of another one have its id behind them."""
+"""Size of a v2 capability xattr, which applies to host root. v3 appends the UID of the namespace's root."""
 
 
 def shift(root: Path, old: IdMap, new: IdMap, *, resumed: bool = False) -> None:
-    """Gives every file below `root` (and `root`) the host ids that `new` has for what `old` shows. OSError.
+    """Change the ownership of a directory tree from the ID map `old` to `new`.
 
-    `resumed`: it was begun before and broken off. Then one of the maps must be the empty one: what was done is told by
-    its ids. The file at which it broke off may lack its capabilities, or have ACLs with the ids of before."""
+    Args:
+        resumed: Continue an interrupted shift. One map must be empty, so that finished files can be recognized by their
+            owner. The file that was in progress may lose its capabilities or keep old IDs in its ACLs.
+
+    Raises:
+        OSError: A file could not be changed.
+    """
     linked: set[tuple[int, int]] = set()
     translate = translator(old, new)
     for name, directory in _below(root):
         found = os.stat(name, dir_fd=directory, follow_symlinks=False)
         if found.st_nlink > 1 and not stat.S_ISDIR(found.st_mode):
-            if (found.st_dev, found.st_ino) in linked:  # By another of its names. Each subvolume has its own numbers.
+            # Already shifted through another hard link. Inode numbers are per subvolume.
+            if (found.st_dev, found.st_ino) in linked:
                 continue
             linked.add((found.st_dev, found.st_ino))
         if not resumed or not _is_done(found.st_uid, old, new):
@@ -43,7 +50,7 @@ def shift(root: Path, old: IdMap, new: IdMap, *, resumed: bool = False) -> None:
 
 
 def _below(root: Path) -> Iterator[tuple[str, int]]:
-    """(name, descriptor of its directory) of everything, the root last."""
+    """Yield (name, parent directory descriptor) for every file in a tree, ending with the root."""
     for found in upwards(root):
         for name in found.names():
             yield name, found.descriptor
@@ -59,7 +66,7 @@ def _is_done(uid: int, old: IdMap, new: IdMap) -> bool:
 
 
 def _move(name: str, directory: int, found: os.stat_result, translate: Translate) -> None:
-    """No link is followed: another file may take the name meanwhile."""
+    """Shift one file. Symlinks are never followed, because the file may be replaced concurrently."""
     path = f"/proc/self/fd/{directory}/{name}"
     attributes = {} if stat.S_ISLNK(found.st_mode) else _shifted_attributes(path, translate)
     os.chown(name, *translate(found.st_uid, found.st_gid), dir_fd=directory, follow_symlinks=False)
@@ -70,7 +77,7 @@ def _move(name: str, directory: int, found: os.stat_result, translate: Translate
 
 
 def _set_mode(name: str, directory: int, mode: int) -> None:
-    """Of a file itself: `os.chmod` would follow a link that has taken its place."""
+    """Set the mode of a regular file, without following a symlink that may have replaced it."""
     file = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
     try:
         if stat.S_ISREG(os.fstat(file).st_mode):
@@ -80,7 +87,7 @@ def _set_mode(name: str, directory: int, mode: int) -> None:
 
 
 def _shifted_attributes(path: str, translate: Translate) -> dict[str, bytes]:
-    """The attributes of a file that hold ids, or go with a change of its owner, as they are by another map."""
+    """Return a file's ACL and capability xattrs with their IDs translated."""
     found = {name: value for name in _names(path) if (value := _read(path, name))}
     kept = {name: acl[:4] + b"".join(_entries(acl[4:], translate)) for name, acl in found.items() if name in _ACLS}
     if _CAPABILITIES in found:
@@ -89,7 +96,7 @@ def _shifted_attributes(path: str, translate: Translate) -> dict[str, bytes]:
 
 
 def _names(path: str) -> Sequence[str]:
-    """Those with ids that a file may have. Its owner can give it more attributes than the kernel lists."""
+    """Return the ID-bearing xattrs that a file may have: all of them if its xattrs are too many to list."""
     try:
         return [name for name in os.listxattr(path, follow_symlinks=False) if name in _WITH_IDS]
     except OSError as error:
@@ -99,7 +106,7 @@ def _names(path: str) -> Sequence[str]:
 
 
 def _read(path: str, name: str) -> bytes:
-    """Empty for an attribute that is not there, or means nothing: older kernels let anybody set empty capabilities."""
+    """Return an xattr's value, or b"" if it is missing or invalid. Older kernels let anyone set empty capabilities."""
     try:
         return os.getxattr(path, name, follow_symlinks=False)
     except OSError as error:
@@ -117,7 +124,7 @@ def _entries(acl: bytes, translate: Translate) -> Iterator[bytes]:
 
 
 def _capabilities(value: bytes, translate: Translate) -> bytes:
-    """The host's root user has no id in them, which is the older form."""
+    """Translate the root UID in a capability xattr. Host root is stored in the v2 format, which has no UID."""
     (head,) = struct.unpack_from("<I", value)
     root = struct.unpack_from("<I", value, _WITHOUT_ROOT)[0] if head & _REVISION == _THREE else 0
     by_map = translate(root, root)[0]

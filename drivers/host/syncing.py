@@ -1,6 +1,7 @@
-"""What was written outlives a power cut from here on: the kernel keeps it in memory for half a minute otherwise.
+"""Flush written data to disk so that it survives a power loss.
 
-Each call waits for the disk; from the loop call it in a thread. Raises OSError."""
+All functions block, so call them from a worker thread. Failures raise `OSError`.
+"""
 
 import ctypes
 import os
@@ -12,19 +13,19 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def sync_folder(folder: Path) -> None:
-    """Has on the disk what was made, renamed and removed in a directory, which the sync of a file does not do."""
+    """Flush a directory's created, renamed and deleted entries to disk. Syncing a file does not do that."""
     with _opened(folder, os.O_DIRECTORY) as descriptor:
         os.fsync(descriptor)
 
 
 def sync_device(device: Path) -> None:
-    """Has a block device keep what is only in its cache."""
+    """Flush the cached writes of a block device."""
     with _opened(device) as descriptor:
         os.fsync(descriptor)
 
 
 def sync_file_system(path: Path) -> None:
-    """Has all on the disk that was written to the file system in which a directory is."""
+    """Flush the entire file system that contains a directory (syncfs(2))."""
     with _opened(path, os.O_DIRECTORY) as descriptor:
         if _libc.syncfs(descriptor):
             code = ctypes.get_errno()

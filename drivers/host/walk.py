@@ -1,6 +1,7 @@
-"""Goes through a tree of files, however deep: `os.walk` recurses, and a tree that is deep enough ends the daemon.
+"""Walk a directory tree of any depth without following symlinks.
 
-Owns the way; refuses to follow links, and to change anything. Blocks: call it from a worker thread."""
+`os.walk` is recursive, so a deep enough tree would crash the daemon. Blocks; call from a worker thread.
+"""
 
 import errno
 import os
@@ -14,19 +15,23 @@ _GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 @dataclass
 class Directory:
-    """What is in a directory. `descriptor`: the open directory, while its turn lasts."""
+    """A directory visited during a walk. `descriptor` is valid only until the next iteration."""
 
     descriptor: int
     directories: list[str]
 
     def names(self) -> Iterator[str]:
-        """Of all that is in it, one at a time: a container can make more links than the host has memory for."""
+        """Yield the directory's entry names lazily. A container can create more entries than fit in memory."""
         with os.scandir(self.descriptor) as entries:
             yield from (entry.name for entry in entries)
 
 
 def upwards(root: Path) -> Iterator[Directory]:
-    """Every directory of a tree, after those in it. One that goes meanwhile is left out. OSError."""
+    """Yield every directory of a tree, children first. Directories deleted during the walk are skipped.
+
+    Raises:
+        OSError: A directory could not be read or was moved during the walk.
+    """
     here = os.open(root, _DIRECTORY)
     try:
         way = [_Level.of(here)]
@@ -70,9 +75,9 @@ class _Level:
         return cls(_identity(descriptor), directories, list(directories))
 
     def check(self, descriptor: int, root: Path) -> None:
-        """OSError when the way up leads elsewhere: somebody has moved the directory that was below."""
+        """Raise `OSError` if `..` did not lead back to this directory, because a subdirectory was moved."""
         if _identity(descriptor) != self.identity:
-            raise OSError(errno.EBUSY, "Directories were moved meanwhile", str(root))
+            raise OSError(errno.EBUSY, "Directories were moved during the traversal", str(root))
 
 
 def _identity(descriptor: int) -> tuple[int, int]:

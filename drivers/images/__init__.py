@@ -1,1 +1,1 @@
-"""Container images on this host: recognize, read, unpack and pack them, and build the project's own."""
+"""Read, unpack and pack container images, and render their templates."""

@@ -1,4 +1,4 @@
-"""The processor architectures that images and containers name, and the numbers that LXD gives them."""
+"""CPU architecture names, their aliases and LXD's numeric IDs."""
 
 import platform
 
@@ -12,11 +12,11 @@ _ALIASES = {
     "mips64el": "mips64",
 }  # fmt: skip
 _ALSO_RUNS = {"x86_64": ["i686"], "aarch64": ["armv7l"], "ppc64": ["ppc"]}
-"""32-bit architectures that a 64-bit kernel runs as well."""
+"""32-bit architectures that each 64-bit kernel can also run."""
 
 
 def canonical(name: str) -> str:
-    """The one name of an architecture, also from an alias such as `amd64`. ValueError when it is not known."""
+    """Return the canonical name of an architecture or alias such as `amd64`, or raise `ValueError` if unknown."""
     known = _ALIASES.get(name, name)
     if known not in _NUMBERS:
         raise ValueError(f"Architecture isn't supported: {name}")
@@ -24,16 +24,16 @@ def canonical(name: str) -> str:
 
 
 def number(name: str) -> int:
-    """LXD's number of an architecture, which ETags and requests for images carry."""
+    """Return LXD's numeric ID of an architecture, as used in ETags and image requests."""
     return _NUMBERS[canonical(name)]
 
 
 def named(number: int) -> str:
-    """The architecture of one of LXD's numbers, "" for one that is not known."""
+    """Return the architecture name for one of LXD's numeric IDs, or "" if unknown."""
     return next((name for name, known in _NUMBERS.items() if known == number), "")
 
 
 def host_architectures() -> list[str]:
-    """The architectures that this host runs, its own first."""
+    """Return the architectures that this host can run, native first."""
     own = canonical(platform.machine())
     return [own, *_ALSO_RUNS.get(own, [])]

@@ -1,6 +1,4 @@
-"""The programs that compress images and backups, as clients name them: `zstd`, `xz -9`, `none`.
-
-Owns which there are and how tar runs them; refuses to tell a file's format (`unpack.py`)."""
+"""Validate compression algorithms for images and backups, such as `zstd`, `xz -9` or `none`, and build their commands."""
 
 import re
 import shutil
@@ -9,12 +7,16 @@ from lxdnode.drivers import jail
 from lxdnode.drivers.errors import DriverError
 
 PROGRAMS = ("bzip2", "gzip", "lzma", "pigz", "pzstd", "xz", "zstd")
-"""Those whose output `unpack.py` knows."""
+"""Compressors whose output can be unpacked again."""
 _OPTION = re.compile(r"--?[A-Za-z0-9][A-Za-z0-9=-]*")
 
 
 def check(name: str) -> None:
-    """Refuses what no archive can be compressed by. ValueError with LXD's words."""
+    """Validate a compression algorithm and its options.
+
+    Raises:
+        ValueError: The algorithm is unsupported or not installed, or an option is malformed.
+    """
     program, *options = name.split() or [""]
     if program != "none" and ("/" in program or shutil.which(program, path=jail.PATH) is None):
         raise ValueError(f'exec: "{program}": executable file not found in $PATH')
@@ -36,7 +38,7 @@ def command(name: str) -> tuple[str, ...]:
     if program == "none":
         return ()
     if program in ("gzip", "pigz"):
-        options.append("-n")  # Else the time is in the head, and equal content has another fingerprint.
+        options.append("-n")  # Omit the timestamp, so that equal content has the same fingerprint.
     if program == "xz":  # All CPUs, as is xz's own default from version 5.6. A client's -T comes later and wins.
         options.insert(0, "-T0")
     if program == "lzma":  # On Debian it is a symlink through /etc/alternatives, which the sandbox does not have.
@@ -45,6 +47,6 @@ def command(name: str) -> tuple[str, ...]:
 
 
 def for_tar(name: str) -> tuple[str, ...]:
-    """Return the options that make tar compress with `command(name)`."""
+    """Return the tar options that select a compression algorithm."""
     argv = command(name)
     return ("-I", " ".join(argv)) if argv else ()

@@ -1,9 +1,8 @@
-"""`metadata.yaml` and `templates/`: what an image says about itself (spec/images.md 1), and a container keeps of it,
-beside its root file system.
+"""Read and write `metadata.yaml` and `templates/` of images and containers, and render templates before a start.
 
-Owns the fields, rules and limits of these files, and which template is rendered into a container before a start, and
-with what (spec/containers.md 11; the language is `templating/`'s). Refuses to follow a link, since whoever made the
-image may have put one there, and to leave the container's root."""
+These files come from untrusted images, so their size is limited and symlinks are not followed. Rendered files are
+written only inside the container's root.
+"""
 
 import os
 import time
@@ -30,16 +29,17 @@ from lxdnode.drivers.runtime.files import NEW, Attributes, Root
 logger = structlog.get_logger(__name__)
 NAME, TEMPLATES = "metadata.yaml", "templates"
 LIMIT = 1 << 20
-"""Bytes of one file: it is read into memory, and whoever made an image chose its size."""
+"""Maximum size in bytes of a metadata or template file, which is read into memory."""
 _DEEPEST = 100
-"""Levels of maps and lists. Older versions of libyaml have no limit: the stack overflows, and the process dies."""
+"""Maximum YAML nesting depth. Older libyaml has no limit and crashes with a stack overflow."""
 MOST = 100_000
-"""Keys, texts, maps and lists of a text: each takes some ten microseconds, and a megabyte of `[a,a,a` has half a
-million. A backup with hundreds of snapshots has a tenth of this."""
+"""Maximum number of YAML nodes. Each takes about 10 microseconds, and one megabyte can hold half a million. A backup
+with hundreds of snapshots needs a tenth of this limit.
+"""
 
 
 class Template(msgspec.Struct, frozen=True):
-    """A file that is rendered into the container: at which events (`when`), from which file of `templates/`."""
+    """A template entry in `metadata.yaml`: its triggers (`when`) and its source file in `templates/`."""
 
     when: list[str] = []
     create_only: bool = False
@@ -48,7 +48,7 @@ class Template(msgspec.Struct, frozen=True):
 
 
 class Metadata(msgspec.Struct, frozen=True):
-    """The fields of `metadata.yaml`. Dates are Unix seconds; an `expiry_date` of 0 is none."""
+    """The contents of `metadata.yaml`. Dates are Unix timestamps, and an `expiry_date` of 0 means never."""
 
     architecture: str = ""
     creation_date: int = 0
@@ -58,7 +58,11 @@ class Metadata(msgspec.Struct, frozen=True):
 
 
 async def read(archive: Path) -> Metadata:
-    """The metadata of a unified image, or of the metadata half of a split one. DriverError with LXD's words."""
+    """Read and validate `metadata.yaml` from a unified image or the metadata tarball of a split image.
+
+    Raises:
+        DriverError: The file is missing, too large or invalid.
+    """
     compression = detect(archive).tar
     out = os.memfd_create(NAME)
     try:
@@ -67,7 +71,7 @@ async def read(archive: Path) -> Metadata:
         except DriverError as error:
             if "Not found in archive" not in str(error):
                 raise
-            await _extract(archive, compression, f"./{NAME}", out)  # `tar -C FOLDER -cf IMAGE .` names it so.
+            await _extract(archive, compression, f"./{NAME}", out)  # The name that `tar -C DIR -cf IMAGE .` produces.
         text = os.pread(out, LIMIT, 0)
     except DriverError as error:
         raise DriverError(f"Could not extract image metadata.yaml from tar: {error}") from None
@@ -77,13 +81,17 @@ async def read(archive: Path) -> Metadata:
 
 
 async def _extract(archive: Path, compression: str, name: str, out: int) -> None:
-    # The limit ends tar when the file is larger; `--occurrence` ends it as soon as the file was found.
+    # The file size limit kills tar if the file is too large. `--occurrence` stops it at the first match.
     argv = ("prlimit", f"--fsize={LIMIT}", "tar", compression, "--occurrence=1", "-O", "-xf", "/image", name)
     await jail.run(*argv, reads={"/image": archive}, stdout=out)
 
 
 def decode(text: bytes) -> Metadata:
-    """The file's text as it is. DriverError with LXD's words. Call it from a worker thread."""
+    """Parse `metadata.yaml` without validating its values. Call from a worker thread.
+
+    Raises:
+        DriverError: The text is malformed.
+    """
     try:
         return msgspec.convert(_without_nulls(load_plain(text)) or {}, Metadata, strict=False)
     except (yaml.YAMLError, msgspec.ValidationError, RecursionError) as error:
@@ -91,39 +99,43 @@ def decode(text: bytes) -> Metadata:
 
 
 def load_plain(text: bytes) -> Any:
-    """What YAML of strangers says (of images, of backups), in maps, lists and texts: a version 18.04 is no number, and
-    the types that the caller converts it to say what is meant. yaml.YAMLError for wrong text, for one that says more
-    than MOST things, and for aliases and %TAG: a few lines of them stand for more than any host can walk through, and
-    nobody's tools write them here. It may take a second or two: call it from a worker thread."""
+    """Parse untrusted YAML into dicts, lists and strings. Call from a worker thread; it can take two seconds.
+
+    Scalars stay strings, so that a version like 18.04 does not become a number. The caller converts them.
+
+    Raises:
+        yaml.YAMLError: The text is malformed, too large or too deep, or uses aliases or %TAG, which can expand without
+            bound.
+    """
     _refuse_tag_directives(text)
     depth = 0
     for number, event in enumerate(yaml.parse(text, Loader=yaml.CBaseLoader)):
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
         if depth > _DEEPEST:
-            raise yaml.YAMLError(f"its nesting depth is more than {_DEEPEST}")
+            raise yaml.YAMLError(f"nesting depth is more than {_DEEPEST}")
         if isinstance(event, yaml.AliasEvent):
-            raise yaml.YAMLError("aliases are not taken: write out what they stand for")
+            raise yaml.YAMLError("YAML aliases are not supported: replace them with their values")
         if number > MOST:
-            raise yaml.YAMLError(f"it says more than {MOST} things")
+            raise yaml.YAMLError(f"the document has more than {MOST} elements")
     return yaml.load(text, Loader=yaml.CBaseLoader)
 
 
 def _refuse_tag_directives(text: bytes) -> None:
-    """By tokens: before the parser tells of the first, it has compared all with each other, and no other thread ran."""
+    """Reject %TAG directives by scanning tokens. The parser would first compare them pairwise while holding the GIL."""
     for number, token in enumerate(yaml.scan(text, Loader=yaml.CBaseLoader)):
         if isinstance(token, yaml.DirectiveToken) and token.name == "TAG":
-            raise yaml.YAMLError("%TAG is not taken: leave it out")
-        if number > 3 * MOST:  # A thing comes with a comma or a colon, or both.
-            raise yaml.YAMLError(f"it says more than {MOST} things")
+            raise yaml.YAMLError("%TAG directives are not supported: remove them")
+        if number > 3 * MOST:  # Each node can come with a comma and a colon.
+            raise yaml.YAMLError(f"the document has more than {MOST} elements")
 
 
 def encode(metadata: Metadata) -> bytes:
-    """The file's text."""
+    """Serialize image metadata to the text of `metadata.yaml`."""
     return yaml.safe_dump(msgspec.to_builtins(metadata), sort_keys=False, allow_unicode=True).encode()
 
 
 def parse(text: bytes) -> Metadata:
-    """As `decode`, and checks that an image may have it."""
+    """Parse `metadata.yaml` and validate its architecture and dates."""
     metadata = decode(text)
     try:
         architecture = canonical(metadata.architecture)
@@ -132,31 +144,31 @@ def parse(text: bytes) -> Metadata:
     if metadata.creation_date == 0:
         raise DriverError("Missing creation date.")
     if max(abs(metadata.creation_date), abs(metadata.expiry_date)) >= 1 << 63:
-        raise DriverError("A date in metadata.yaml is out of range: give seconds since 1970")
+        raise DriverError("A date in metadata.yaml is out of range. Use a Unix timestamp in seconds")
     return msgspec.structs.replace(metadata, architecture=architecture)
 
 
 def _without_nulls(document: Any) -> Any:
-    """A map without the keys that YAML gives no value (`templates:`), at every level."""
+    """Recursively remove keys that have no value in YAML, such as `templates:`."""
     if not isinstance(document, dict):
         return document
     return {key: _without_nulls(value) for key, value in document.items() if value not in ("null", "~", "")}
 
 
 def text_in(volume: Path) -> bytes | None:
-    """The text of metadata.yaml; None when there is none. DriverError."""
+    """Return the contents of a volume's `metadata.yaml`, or None if it has none."""
     with _files(volume) as files:
         return _read(files, NAME)
 
 
 def replace_in(volume: Path, text: bytes) -> None:
-    """Replaces metadata.yaml. DriverError."""
+    """Replace a volume's `metadata.yaml`."""
     with _files(volume) as files:
         files.replace(NAME, text)
 
 
 def list_templates(volume: Path) -> list[str]:
-    """The names of the files in templates/, sorted."""
+    """Return the sorted file names in a volume's `templates/` directory."""
     with _files(volume) as files:
         if TEMPLATES not in files.list("/"):
             return []
@@ -165,7 +177,11 @@ def list_templates(volume: Path) -> list[str]:
 
 
 def read_template(volume: Path, name: str) -> bytes | None:
-    """A template; None when there is none. DriverError for what is no name of a file."""
+    """Return the contents of a template file, or None if it does not exist.
+
+    Raises:
+        DriverError: The name is invalid or the file cannot be read.
+    """
     if name not in list_templates(volume):
         check_template(name)
         return None
@@ -174,7 +190,7 @@ def read_template(volume: Path, name: str) -> bytes | None:
 
 
 def write_template(volume: Path, name: str, text: bytes) -> None:
-    """Makes or replaces a template, and templates/ when it is missing. DriverError."""
+    """Create or replace a template file, creating `templates/` if necessary."""
     check_template(name)
     with _files(volume) as files:
         if TEMPLATES not in files.list("/"):
@@ -184,14 +200,14 @@ def write_template(volume: Path, name: str, text: bytes) -> None:
 
 
 def delete_template(volume: Path, name: str) -> None:
-    """Removes a template that exists."""
+    """Delete an existing template file from a volume."""
     check_template(name)
     with _files(volume / TEMPLATES) as templates:
         templates.delete(name)
 
 
 def check_template(name: str) -> None:
-    """DriverError with LXD's words for what is no name of a file."""
+    """Raise `DriverError` if `name` is not a valid template file name."""
     if not name or "/" in name or "\0" in name or name in (".", "..", NEW):
         raise DriverError("Invalid template filename")
 
@@ -212,18 +228,20 @@ def _read(files: Root, name: str) -> bytes | None:
         return None
 
 
-# Templates in a container.
+# Template rendering.
 
 _MODE, _PARENT_MODE = 0o644, 0o755
 _MOST_DUE = 64
-"""Templates of one start. Each may take half a second, and those that start with the daemon wait for each other."""
+"""Maximum templates per start. Each can take half a second, and autostarted containers wait for each other."""
 _SECONDS = 10
-"""For all of them together, since steps count some work too low. Of a processor: a busy host refuses no template."""
+"""Total CPU seconds for all templates, since the step budget underestimates some work. Wall time would fail on a busy
+host.
+"""
 
 
 @dataclass(frozen=True)
 class Context:
-    """What templates see of a container; `container` has name, type, architecture, privileged and ephemeral as text."""
+    """Container data available to templates. `container` has name, type, architecture, privileged and ephemeral."""
 
     container: Mapping[str, str]
     config: Mapping[str, str]
@@ -231,16 +249,18 @@ class Context:
 
 
 def render_templates(volume: Path, root: Root, triggers: Collection[str], context: Context) -> None:
-    """Renders every template of `volume` (metadata.yaml, templates/) whose `when` has one of the triggers.
+    """Render the templates of a container whose `when` includes one of `triggers`.
 
-    DriverError naming the template: a start without its files would run something else than what was asked for."""
+    Raises:
+        DriverError: A template failed. The container must not start without the file.
+    """
     text = text_in(volume)
     if text is None:
         return
     found = decode(text).templates.items()
     due = [(path, template, trigger) for path, template in found for trigger in triggers if trigger in template.when]
     if len(due) > _MOST_DUE:
-        raise DriverError(f"{len(due)} templates of the container are due, and at most {_MOST_DUE} are rendered")
+        raise DriverError(f"The container has {len(due)} templates to render, but the limit is {_MOST_DUE}")
     end = time.thread_time() + _SECONDS
     for path, template, trigger in due:
         _render(volume, root, path, template, trigger, context, end)
@@ -260,7 +280,7 @@ def _render(
         _write(root, path, text, exists, end)
     except (DriverError, TemplateError, OSError, ValueError, RecursionError, OverflowError) as error:
         words = explain(error) if isinstance(error, OSError) else error
-        raise DriverError(f"Template {template.template} of {path} cannot be rendered: {words}") from None
+        raise DriverError(f"Failed to render template {template.template} for {path}: {words}") from None
 
 
 def _source(volume: Path, name: str) -> str:
@@ -302,10 +322,10 @@ def _exists(root: Root, path: str) -> bool:
 
 
 def _write(root: Root, path: str, text: str, exists: bool, end: float) -> None:
-    """What exists keeps owner and mode; something new is root's, with its parents."""
+    """Write a rendered file. An existing file keeps its owner and mode; new files and parents belong to root."""
     if not exists:
         for parent in reversed(PurePosixPath(path).parents):
-            check_time(end)  # Below long links each takes milliseconds, and there may be thousands.
+            check_time(end)  # With long symlinks each lookup takes milliseconds, and there may be thousands.
             if str(parent) not in ("/", ".") and not _exists(root, str(parent)):
                 root.make_directory(str(parent), Attributes(mode=_PARENT_MODE))
     with open(root.create(path, Attributes(mode=None if exists else _MODE)), "wb") as file:

@@ -1,7 +1,4 @@
-"""Packs a container's volume into a unified image (spec/containers.md 11).
-
-Owns the tool and its options, also those by which owners that are shifted on the disk are stored as the container sees
-them; refuses to change any file, and to hash or to keep what comes out."""
+"""Pack a container's volume into a unified image tarball, without modifying the volume."""
 
 import os
 import subprocess
@@ -21,9 +18,9 @@ from lxdnode.drivers.storage.base import is_directory
 
 _BLOCK = 1 << 20
 _OPTIONS = ("--sort=name", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
-# What tar adds to the files' own data by itself: its process id in names, and times of reading.
+# Omit tar's PID and the atime and ctime, to keep the output reproducible.
 _PLAIN = ("--format=posix", "--pax-option=exthdr.name=%d/PaxHeaders/%f,delete=atime,delete=ctime")
-# Holes are not written out: a file of 16 TB costs its owner nothing. Later versions put tar's process id into names.
+# Skip holes, since a 16 TB sparse file is free to create. Later format versions put tar's PID into names.
 _HOLES = ("--sparse", "--sparse-version=0.0")
 
 
@@ -35,11 +32,18 @@ async def pack(
     *,
     shifted: IdMap = (),
 ) -> None:
-    """Gives an image of `volume` (a directory with `rootfs/`, perhaps `templates/`) to `write`, in blocks.
+    """Stream a volume as a unified image. Equal content gives identical bytes.
 
-    `metadata`: the text of its metadata.yaml. `compressor`: see `compressors.py`.
-    `shifted`: the map that the root file system is shifted by. Equal content gives equal bytes. DriverError with the
-    tools' words."""
+    Args:
+        volume: Directory that contains `rootfs/` and optionally `templates/`.
+        metadata: Contents of `metadata.yaml`.
+        compressor: Compression algorithm, such as `gzip` or `none`.
+        write: Called with each block of output.
+        shifted: ID map by which the root file system is shifted on disk.
+
+    Raises:
+        DriverError: tar or the compressor failed.
+    """
     parts = [part for part in ("rootfs", "templates") if is_directory(volume / part)]
     with tempfile.TemporaryDirectory(prefix="lxd-node-") as scratch:
         texts = Path(scratch)
@@ -59,9 +63,14 @@ async def pack(
 
 
 def _owner_maps(root: Path, entries: IdMap, scratch: Path, seen: str) -> list[str]:
-    """tar's options that store the owners below `root` as the container of `entries` sees them; none when nothing is
-    shifted. The maps are written into `scratch`, which tar has as `seen`. tar takes no ranges, so that every owner that
-    occurs is named."""
+    """Return the tar options that unshift file ownership, or none if `entries` is empty.
+
+    tar's owner maps do not support ranges, so every owner under `root` is listed.
+
+    Args:
+        scratch: Directory in which to write the map files.
+        seen: Path of `scratch` inside the sandbox.
+    """
     if not entries:
         return []
     users, groups = _owners(root)
@@ -75,7 +84,7 @@ def _owner_maps(root: Path, entries: IdMap, scratch: Path, seen: str) -> list[st
 
 
 def _owners(root: Path) -> tuple[set[int], set[int]]:
-    """All users and groups that own something below `root`."""
+    """Return all UIDs and GIDs that own a file under `root`."""
     users, groups = set(), set()
     for directory in upwards(root):
         for name in chain(["."], directory.names()):

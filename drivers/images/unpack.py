@@ -1,8 +1,8 @@
-"""Unpacks an image into a directory: `metadata.yaml`, `templates/` and `rootfs/` (spec/images.md 1).
+"""Detect an image's format from its magic bytes, and unpack it into `metadata.yaml`, `templates/` and `rootfs/`.
 
-Owns the file formats of images, told by their first bytes and not by a name, which tool unpacks which and what its
-failure means, and the plain form of the small image that was unpacked last: decompressing it takes tar most of its
-time, and containers are made of the same image again and again. Refuses to shift owners, and to know storage."""
+The most recently used small gzip image is cached decompressed, because decompression dominates the time and the same
+image is often used repeatedly. File ownership is not shifted.
+"""
 
 import errno
 import gzip
@@ -23,7 +23,7 @@ from lxdnode.drivers.storage.base import STATE, is_directory
 _ATTRIBUTES = ("--numeric-owner", "-p", "--acls", "--xattrs", "--xattrs-include=*")
 _DEVICES = tuple(f"--exclude={path}" for path in ("dev/*", "./dev/*", "rootfs/dev/*", "./rootfs/dev/*"))
 LIMIT = 32 << 20
-"""Bytes of the largest plain form that is kept: above it writing the files costs more than decompressing them."""
+"""Maximum decompressed size in bytes to cache. Above it, writing the files costs more than decompression."""
 _BLOCK = 1 << 20
 _HEAD = 512
 _ENDS_WELL = r"""test "$(
@@ -33,18 +33,22 @@ _ENDS_WELL = r"""test "$(
         /^block [0-9]+: \*\* End of File \*\*$/d
         s/^block .*/files/p
     ' | uniq | head -3 | tr -d '\n')" = fileszeros"""
-"""Files, the zeros that end a tarball, and nothing more. bzip2 only warns of what follows its own end."""
+"""Checks for files, tar's end-of-archive blocks, and nothing else. bzip2 only warns about trailing data."""
 _HAS_FILES = 'tar "$0" -tf /image | grep -qE "^[./]*rootfs/."'
-"""It ends at the first such name. With `--occurrence` tar would read all of the image."""
+"""Stops at the first match. With `--occurrence`, tar would read the entire image."""
 _HAS_ROOT = f'{_HAS_FILES} || {{ tar "$0" -tf /image | grep -qE "^[./]*rootfs/?$" && {_ENDS_WELL}; }}'
-"""An empty root counts only when nothing follows the tarball: a first half may have one too."""
+"""An empty rootfs counts only if nothing follows the tarball, since a metadata tarball may contain one too."""
 
 
 @dataclass(frozen=True)
 class Format:
-    """`extension` as in the name of an export; `signatures`: (offset, bytes), any of which tells the format.
+    """An image file format.
 
-    `tar`: the option that makes tar read it (tar itself does not know lzma by its bytes)."""
+    Attributes:
+        extension: File name extension used for exports.
+        signatures: (offset, magic bytes) pairs, any of which identifies the format.
+        tar: Option that makes tar read the format. tar cannot detect lzma itself.
+    """
 
     extension: str
     signatures: tuple[tuple[int, bytes], ...]
@@ -52,11 +56,11 @@ class Format:
     squashfs: bool = False
 
     def matches(self, head: bytes) -> bool:
-        """Whether a file that begins with `head` is of this format."""
+        """Return whether a file that begins with `head` has this format."""
         return any(head.startswith(magic, offset) for offset, magic in self.signatures)
 
 
-# The first that matches counts: xz and lzma share a part of their signature.
+# The first match wins: the xz and lzma signatures overlap.
 FORMATS = (
     Format(".tar.bz2", ((0, b"BZ"),), "--bzip2"),
     Format(".tar.gz", ((0, b"\x1f\x8b"),), "--gzip"),
@@ -69,7 +73,11 @@ FORMATS = (
 
 
 def detect(path: Path) -> Format:
-    """The format of a file. DriverError `Unsupported compression` for anything else."""
+    """Detect the format of an image file.
+
+    Raises:
+        DriverError: The format is not supported.
+    """
     with path.open("rb") as file:
         head = file.read(_HEAD)
     for known in FORMATS:
@@ -79,9 +87,15 @@ def detect(path: Path) -> Format:
 
 
 async def check_halves(image: Path, rootfs: Path | None) -> None:
-    """DriverError when the bytes of an image are cut into files at another place than its maker's. Its fingerprint is
-    the same then. A unified one has a root; the first half of a split one ends where its tarball does."""
-    words = "The halves of the image are not whole" if rootfs else "Image is missing a rootfs"
+    """Check that an image is divided into metadata and rootfs files as its author intended.
+
+    The fingerprint covers only the concatenated bytes, so it does not detect a moved boundary. A unified image must
+    contain a rootfs, and the metadata file of a split image must end with its tarball.
+
+    Raises:
+        DriverError: The files are divided incorrectly.
+    """
+    words = "The metadata or rootfs file of the split image is incomplete" if rootfs else "Image is missing a rootfs"
     try:
         kind = detect(image)
         await jail.run("sh", "-c", _ENDS_WELL if rootfs else _HAS_ROOT, kind.tar, reads={"/image": image})
@@ -89,16 +103,19 @@ async def check_halves(image: Path, rootfs: Path | None) -> None:
     except DriverError as error:
         raise DriverError(words) from error
     if rootfs and kind.extension == ".tar" and (await trio.Path(image).stat()).st_size % _HEAD:
-        raise DriverError(words)  # tar passes over a part of a block.
+        raise DriverError(words)  # tar ignores a trailing partial block.
 
 
 async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> None:
-    """Unpacks a unified image, or with `rootfs` the two halves of a split one, into the directory `target`.
+    """Unpack a unified image, or a split image if `rootfs` is given, into the directory `target`.
 
-    Owners, modes, ACLs and extended attributes are kept by number. DriverError with LXD's words; what was
-    unpacked until then stays, for the caller to remove."""
+    Numeric ownership, modes, ACLs and extended attributes are preserved.
+
+    Raises:
+        DriverError: Unpacking failed. The caller must remove the partial result.
+    """
     await _extract(image, target)
-    await tree.remove(target / STATE)  # It could pass for that of the container's processes, which CRIU obeys.
+    await tree.remove(target / STATE)  # It could be mistaken for the container's own CRIU checkpoint, which is trusted.
     if rootfs is not None:
         root = target / "rootfs"
         _make_root(root, image)
@@ -108,14 +125,17 @@ async def unpack(image: Path, target: Path, *, rootfs: Path | None = None) -> No
 
 
 def _make_root(root: Path, image: Path) -> None:
-    """An empty directory for the root half, which is to meet nothing of the other half: that one may bring an empty
-    `rootfs/` at most."""
+    """Create an empty directory for a split image's rootfs. The metadata tarball may contain at most an empty
+    `rootfs/`.
+    """
     try:
         if os.path.lexists(root):
             root.rmdir()
         root.mkdir(mode=0o755)
     except OSError:
-        raise DriverError(f"Unsupported image format: {image} has a rootfs that is no empty directory") from None
+        raise DriverError(
+            f"Unsupported image format: rootfs in metadata file {image} is not an empty directory"
+        ) from None
 
 
 async def _extract(archive: Path, target: Path) -> None:
@@ -141,24 +161,24 @@ async def _untar(archive: Path, kind: Format, target: Path) -> None:
 
 
 def _fastest(kind: Format) -> str:
-    """The option of tar for a format. pigz reads what gzip has written in half the time or less."""
+    """Return tar's decompression option for a format, preferring pigz, which is at least twice as fast as gzip."""
     return "--use-compress-program=pigz" if kind.tar == "--gzip" and shutil.which("pigz", path=jail.PATH) else kind.tar
 
 
 async def _explain(error: DriverError, archive: Path, target: Path) -> DriverError:
     space = await trio.to_thread.run_sync(os.statvfs, target)
-    if space.f_bfree < 2 or os.strerror(errno.ENOSPC) in str(error):  # btrfs counts what it keeps for itself as free.
+    if space.f_bfree < 2 or os.strerror(errno.ENOSPC) in str(error):  # btrfs reports its reserved space as free.
         return DriverError("Unable to unpack image, run out of disk space.")
     return DriverError(f"Unpack failed, {error}.  {archive}")
 
 
 def _in_user_namespace() -> bool:
-    """Whether this daemon runs in a container, where no device node can be made."""
+    """Return whether the daemon runs in a user namespace, where it cannot create device nodes."""
     return Path("/proc/self/uid_map").read_text().split() != ["0", "0", "4294967295"]
 
 
 class Memory:
-    """Bytes in memory that other processes can open by `path`, for as long as this object is held."""
+    """An in-memory file (memfd) that other processes can open by `path` while this object exists."""
 
     def __init__(self) -> None:
         self._descriptor = os.memfd_create("image")
@@ -166,11 +186,11 @@ class Memory:
 
     @property
     def path(self) -> Path:
-        """Where it is opened."""
+        """The /proc path by which other processes can open the file."""
         return Path(f"/proc/{os.getpid()}/fd/{self._descriptor}")
 
     def write(self, data: bytes) -> None:
-        """Appends bytes."""
+        """Append data to the in-memory file."""
         self.size += os.write(self._descriptor, data)
 
     def __del__(self) -> None:
@@ -178,11 +198,13 @@ class Memory:
 
 
 def inflate(archive: Path) -> Memory | None:
-    """The plain form of a gzip file; None when it is too large, or broken (tar then finds the words for it).
+    """Decompress a gzip file into memory, caching the last result. Call from a worker thread.
 
-    Blocks for some ms the first time; call it from a worker thread."""
+    Returns None if the file is too large or corrupt. tar then handles it and reports any error.
+    """
     found = archive.stat()
-    if found.st_size > LIMIT:  # Python passes over zeros behind the end one by one, and counts none of them.
+    # Python skips trailing zero padding byte by byte, and it does not count towards the output.
+    if found.st_size > LIMIT:
         return None
     return _inflate(archive, found.st_ino, found.st_size, found.st_mtime_ns)
 

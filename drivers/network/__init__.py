@@ -1,1 +1,1 @@
-"""Networks on this host: managed bridges with their addresses, dnsmasq and firewall, and what interfaces there are."""
+"""Host networking: managed bridges with their addresses, dnsmasq and firewall rules, and interface queries."""

@@ -1,6 +1,4 @@
-"""Addresses of networks: ranges of leases, and the choice of a subnet that nobody uses (spec/networks.md 3).
-
-Owns the arithmetic and the search; refuses to give an interface its address (`bridge.py` does)."""
+"""Compute DHCP ranges and choose unused subnets for managed networks."""
 
 import ipaddress
 import random
@@ -21,20 +19,24 @@ Question = Callable[[str], Awaitable[bool]]
 
 _TRIES = 100
 _ANSWER_LIMIT = 1.0
-"""Seconds in which an address of a subnet in use would have answered."""
+"""Seconds to wait for a probed host to respond."""
 _NOBODY = {False: "203.0.113.1", True: "2001:db8::1"}
-"""Addresses that documents use and no host has (RFC 5737, RFC 3849); by whether IPv6 is meant."""
+"""Documentation addresses that no host has (RFC 5737, RFC 3849), keyed by whether IPv6 is needed."""
 
 
 def dhcp_range(interface: Interface) -> tuple[str, str]:
-    """First and last address to lease: the second host to the last that is not the broadcast address."""
+    """Return the default DHCP range: from the second host address to the last one that is not the broadcast address."""
     subnet = interface.network
     last = subnet[-2] if interface.version == 4 else subnet[-1]
     return str(subnet[2]), str(last)
 
 
 def ranges(value: str, interface: Interface) -> list[tuple[str, str]]:
-    """(first, last) of each part of `FIRST-LAST,...`, or the one default range. DriverError for other text."""
+    """Parse DHCP ranges of the form `FIRST-LAST,...` into pairs. An empty value gives the default range.
+
+    Raises:
+        DriverError: A range is malformed.
+    """
     if not value:
         return [dhcp_range(interface)]
     found = []
@@ -47,9 +49,11 @@ def ranges(value: str, interface: Interface) -> list[tuple[str, str]]:
 
 
 async def choose(version: int, routes: Iterable[Subnet]) -> str:
-    """An address in CIDR form for a bridge, in a subnet that no route covers and nobody answers in.
+    """Return a bridge address in CIDR notation, in a random subnet that has no route and no responding hosts.
 
-    DriverError with LXD's words when 100 tries found none."""
+    Raises:
+        DriverError: No unused subnet was found in 100 attempts.
+    """
     taken = [route for route in routes if route.version == version and route.prefixlen > 0]
     for _ in range(_TRIES):
         interface = _draw(version)
@@ -61,7 +65,7 @@ async def choose(version: int, routes: Iterable[Subnet]) -> str:
 
 
 def is_within(address: str, subnet: str) -> bool:
-    """Whether an address is in the subnet of an interface (CIDR); what is no address is in none."""
+    """Return whether an IP address is in a CIDR subnet. Invalid input gives False."""
     try:
         return ipaddress.ip_address(address) in ipaddress.ip_network(subnet, strict=False)
     except ValueError:
@@ -69,7 +73,7 @@ def is_within(address: str, subnet: str) -> bool:
 
 
 def has_ipv6() -> bool:
-    """Whether new interfaces of this host take part in IPv6."""
+    """Return whether IPv6 is enabled for new interfaces on this host."""
     path = Path("/proc/sys/net/ipv6/conf/default/disable_ipv6")
     return path.exists() and path.read_text().strip() == "0"
 
@@ -86,13 +90,13 @@ def _overlap(subnet: Subnet, other: Subnet) -> bool:
 
 
 def _probes(interface: Interface) -> list[str]:
-    """The hosts that a router of this subnet would be at."""
+    """Return the addresses that a router in the subnet would typically have."""
     subnet = interface.network
     return [str(subnet[1]), str(subnet[-2])] if interface.version == 4 else [str(subnet[1])]
 
 
 async def _answers(hosts: list[str]) -> bool:
-    """Whether any host answers ping or has a port 22, all asked at once. At once False without a route there."""
+    """Return whether any routable host responds to ping or on TCP port 22. The probes run concurrently."""
     asked = [(question, host) for host in hosts if _has_route(host) for question in (_ping, _connect)]
     return await _any_holds(asked)
 
@@ -122,7 +126,7 @@ async def _ping(host: str) -> bool:
 
 
 async def _connect(host: str) -> bool:
-    """Whether the host has a port 22. A proxy on the way that takes every connection is no sign of a host."""
+    """Return whether a host accepts connections on port 22, ignoring transparent proxies that accept everything."""
     return await _opens(host) and not await _opens(_NOBODY[":" in host])
 
 
@@ -136,7 +140,7 @@ async def _opens(host: str) -> bool:
 
 
 def _has_route(host: str) -> bool:
-    """Whether this host would send to that address at all (connecting a datagram socket sends nothing)."""
+    """Return whether this host has a route to an address. Connecting a UDP socket sends no packets."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:

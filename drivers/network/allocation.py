@@ -12,7 +12,7 @@ from lxdnode.drivers.network.keys import is_set
 from lxdnode.drivers.network.leases import Lease
 
 NONE = "none"
-"""In place of an address: the NIC may not use that IP version at all."""
+"""Address value that forbids the NIC to use that IP version at all."""
 
 
 def eui64(subnet: IPv6Network, hwaddr: str) -> IPv6Address:
@@ -32,7 +32,7 @@ class DhcpServer:
     leases: Sequence[Lease]
 
     def derived_address(self, key: str, hwaddr: str) -> str:
-        """Return the address that leaves no choice: that of SLAAC, or `none`. "" if addresses are leased."""
+        """Return a NIC's SLAAC address, `none` if it can have no address, or "" if its address comes from DHCP."""
         if not is_set(self.config, key):
             return NONE
         if key == "ipv4.address":
@@ -44,7 +44,7 @@ class DhcpServer:
         return str(eui64(subnet, hwaddr)) if subnet.prefixlen == 64 else NONE
 
     def is_in_range(self, key: str, address: str) -> bool:
-        """Return whether the server could lease an address."""
+        """Return whether an address is in the DHCP ranges and is not the gateway."""
         if address in ("", NONE):
             return False
         number = int(ipaddress.ip_address(address))
@@ -52,7 +52,7 @@ class DhcpServer:
         return not is_gateway and any(number in numbers for numbers in self._ranges(key))
 
     def choose(self, key: str, hwaddr: str, previous: str, taken: Collection[str]) -> str:
-        """Return the `previous` address if it is still free, else the NIC's current lease, else the first free one.
+        """Choose a NIC's address: `previous` if it is still free, else its current lease, else the first free address.
 
         Args:
             taken: Static and allocated addresses of other NICs.

@@ -1,7 +1,7 @@
-"""Managed bridges: made, brought into the shape of their configuration while they run, and removed.
+"""Create, update and delete managed bridges, with their tunnels, addresses, routes and sysctls.
 
-Owns links, addresses, routes and sysctls of one bridge; refuses firewall and dnsmasq. Its functions block for some
-milliseconds of netlink: `network.py` calls them in a thread."""
+The functions block on netlink for a few milliseconds, so call them from a worker thread.
+"""
 
 import errno
 import ipaddress
@@ -23,33 +23,40 @@ from lxdnode.drivers.runtime.netlink import Interface
 _FAMILIES = {4: 2, 6: 10}
 _ADDRESSES = ("ipv4.address", "ipv6.address")
 _STATIC = 4
-"""`proto static` of a route: the mark of those that we made."""
+"""`proto static`, which marks the routes that this daemon created."""
 _GLOBAL = 0
 _TUNNEL_MTU, _MTU = 1400, 1500
 _PORT = 8472
-"""Of fans, and of vxlan tunnels that name none."""
+"""UDP port of fan tunnels, and the default for VXLAN tunnels."""
 _FORWARDING = Path("/proc/sys/net")
 
 
 def default_mtu(config: Mapping[str, str]) -> int:
-    """The MTU of a bridge: as configured, else what fits through its tunnels."""
+    """Return a bridge's configured MTU, or by default 1500, or 1400 if it has tunnels."""
     return parse_integer(config.get("bridge.mtu", "")) or (_TUNNEL_MTU if tunnels(config) else _MTU)
 
 
 def ensure(name: str, config: Mapping[str, str]) -> bool:
-    """Makes the bridge, or repairs the one that runs, in place: what is right is not touched. Returns whether there was
-    none. DriverError with the kernel's or LXD's words."""
+    """Create a bridge, or update an existing one in place to match its configuration.
+
+    Returns:
+        Whether the bridge was newly created.
+
+    Raises:
+        DriverError: The configuration could not be applied.
+    """
     with IPRoute() as kernel, _named(name):
         hwaddr = config.get("bridge.hwaddr") or _hwaddr(kernel, name)
         before = _find_right(kernel, name, config)
         index = before or _create(kernel, name, config)
         mtu = default_mtu(config)
-        # The MAC is set even to the one that it has: a bridge whose MAC was never set takes that of its ports. One of
-        # another driver hands it on, as containers remember it.
+        # Always set the MAC explicitly, or the bridge would take that of a port. Keep it across a driver change,
+        # because containers cache it.
         hwaddr = hwaddr or _hwaddr(kernel, name)
         if is_switch(config):
             openvswitch.pin(name, mtu, hwaddr)
-        kernel.link("set", index=index, mtu=mtu, address=hwaddr)  # First: below 1280 it has no settings for IPv6.
+        # First, because the IPv6 sysctls do not exist below an MTU of 1280.
+        kernel.link("set", index=index, mtu=mtu, address=hwaddr)
         if is_set(config, "ipv6.address") or not config.get("bridge.external_interfaces"):
             ports.heed_no_router(name)
         if is_set(config, "ipv6.address"):
@@ -66,7 +73,7 @@ def ensure(name: str, config: Mapping[str, str]) -> bool:
 
 
 def damage(name: str, config: Mapping[str, str], interfaces: Mapping[str, Interface]) -> str:
-    """What is missing of a bridge that `ensure` has made, in words; "" when nothing is."""
+    """Describe how a bridge was broken since it was set up (deleted, down or missing addresses), or return ""."""
     found = interfaces.get(name)
     if found is None:
         return "its bridge was deleted"
@@ -78,7 +85,7 @@ def damage(name: str, config: Mapping[str, str], interfaces: Mapping[str, Interf
 
 
 def remove(name: str) -> None:
-    """Deletes the bridge and its tunnels; nothing when they are gone. Interfaces of the host only leave it."""
+    """Delete a bridge and its tunnels if they exist. External interfaces are only detached."""
     with IPRoute() as kernel, _named(name):
         index = _find(kernel, name)
         for link in _own_tunnels(kernel, name, index):
@@ -88,21 +95,21 @@ def remove(name: str) -> None:
 
 
 def ensure_ports(name: str, config: Mapping[str, str]) -> None:
-    """Puts those external interfaces into the bridge that are there by now."""
+    """Attach the configured external interfaces that now exist to a bridge."""
     with IPRoute() as kernel, _named(name):
         if _find(kernel, name):
             _ensure_ports(kernel, name, config)
 
 
 def exists(name: str) -> bool:
-    """Whether an interface of that name is on this host."""
+    """Return whether this host has an interface with the given name."""
     with IPRoute() as kernel:
         return _find(kernel, name) is not None
 
 
 @contextmanager
 def _named(name: str) -> Iterator[None]:
-    """Turns netlink's and sysctl's errors into ours, with the network's name."""
+    """Convert netlink and OS errors into a `DriverError` that names the network."""
     try:
         yield
     except NetlinkError as error:
@@ -122,18 +129,21 @@ def _link(kernel: IPRoute, index: int) -> Any:
 
 
 def _hwaddr(kernel: IPRoute, name: str) -> str:
-    """That of an interface, or "" when there is none."""
+    """Return an interface's MAC address, or "" if the interface does not exist."""
     index = _find(kernel, name)
     return str(_link(kernel, index).get_attr("IFLA_ADDRESS")) if index else ""
 
 
 def is_switch(config: Mapping[str, str]) -> bool:
-    """Whether a network's bridge is to be one of Open vSwitch."""
+    """Return whether a network is configured to use Open vSwitch."""
     return config.get("bridge.driver") == "openvswitch"
 
 
 def _find_right(kernel: IPRoute, name: str, config: Mapping[str, str]) -> int | None:
-    """The bridge that there is. One of the other driver is removed: its ports are put into the new one later."""
+    """Return the index of the existing bridge, or None.
+
+    A bridge of the wrong driver is deleted. Its ports are attached to the new bridge later.
+    """
     index = _find(kernel, name)
     if index is None or openvswitch.is_switch(name) == is_switch(config):
         return index
@@ -159,7 +169,7 @@ def _create(kernel: IPRoute, name: str, config: Mapping[str, str]) -> int:
 
 
 def _prepare_ipv6(name: str) -> None:
-    """The bridge is the router: it takes no address of its own from others, and uses its own at once."""
+    """Enable IPv6 on a bridge that acts as a router: no autoconfiguration and no duplicate address detection."""
     for key, value in (("autoconf", "0"), ("accept_dad", "0"), ("disable_ipv6", "0")):
         Path(f"/proc/sys/net/ipv6/conf/{name}/{key}").write_text(value)
 
@@ -201,12 +211,15 @@ def _routes(config: Mapping[str, str], version: int) -> Iterator[str]:
         try:
             yield str(ipaddress.ip_network(part, strict=False))
         except ValueError:
-            raise DriverError(f"ipv{version}.routes: {part} is no subnet in CIDR form") from None
+            raise DriverError(f"ipv{version}.routes: {part} is not a subnet in CIDR notation") from None
 
 
 def _forward(version: int) -> None:
-    """Lets this host route. A host with forwarding on ignores router advertisements, unless accept_ra is 2: an
-    interface that got its own address by one must keep it."""
+    """Enable IP forwarding on the host.
+
+    Forwarding disables router advertisements unless `accept_ra` is 2, so it is raised from 1 to let interfaces keep
+    their SLAAC addresses.
+    """
     if version == 4:
         (_FORWARDING / "ipv4/ip_forward").write_text("1")
         return
@@ -217,7 +230,7 @@ def _forward(version: int) -> None:
 
 
 def _ensure_tunnels(kernel: IPRoute, name: str, index: int, config: Mapping[str, str], mtu: int) -> None:
-    """Makes the tunnels that are wanted, and anew those that have changed: a link cannot change where it leads to."""
+    """Create, delete and recreate a bridge's tunnels to match its configuration. Endpoints cannot change in place."""
     found = ((f"{name}-{tunnel}", _tunnel(kernel, config, tunnel)) for tunnel in tunnels(config))
     wanted = {link_name: options for link_name, options in found if options is not None}
     if is_fan(config):
@@ -238,29 +251,30 @@ def _ensure_tunnels(kernel: IPRoute, name: str, index: int, config: Mapping[str,
             kernel.link("set", index=tunnel, mtu=mtu, ifalias=_mark(name, options))
             if "vxlan_collect_metadata" in options:
                 steering.steer(kernel, tunnel, config)
-            ports.heed_no_router(link_name)  # Frames for 01:80:c2:00:00:0e reach the host on the port itself.
+            # Frames for 01:80:c2:00:00:0e are delivered to the host on the port itself.
+            ports.heed_no_router(link_name)
             ports.join(kernel, name, link_name)
 
 
 @contextmanager
 def _unlike_others(link_name: str) -> Iterator[None]:
-    """Says what the kernel means by a tunnel that exists or is in use."""
+    """Turn EEXIST and EADDRINUSE from setting up a tunnel into a `DriverError` that explains the conflict."""
     try:
         yield
     except NetlinkError as error:
         if error.code not in (errno.EADDRINUSE, errno.EEXIST):
             raise
-        taken = f"{link_name} has the name, or the port and id, of another interface of this host"
-        raise DriverError(f"{taken}. A fan shares port {_PORT} with no tunnel: set tunnel.NAME.port") from None
+        taken = f"Tunnel {link_name} has the same name, or the same port and ID, as another interface on this host"
+        raise DriverError(f"{taken}. A fan cannot share port {_PORT} with a tunnel: set tunnel.NAME.port") from None
 
 
 def _mark(name: str, options: Mapping[str, Any]) -> str:
-    """The alias of a tunnel: whose it is, and what it was made of."""
+    """Return the interface alias that records a tunnel's network and creation options."""
     return f"{name}: {dict(options)}"
 
 
 def _own_tunnels(kernel: IPRoute, name: str, index: int | None) -> list[Any]:
-    """Those with the network's mark, and any in its bridge."""
+    """Return the tunnels that carry the network's alias or are attached to its bridge."""
     links = [link for link in kernel.get_links() if _is_tunnel(link)]
     return [
         link
@@ -276,7 +290,7 @@ def _is_tunnel(link: Any) -> bool:
 
 
 def _tunnel(kernel: IPRoute, config: Mapping[str, str], tunnel: str) -> dict[str, Any] | None:
-    """The link of a tunnel as netlink wants it, or None for a gre tunnel whose ends are not both known."""
+    """Return the netlink options that create a tunnel, or None for a GRE tunnel that lacks an endpoint."""
 
     def value(key: str) -> str:
         return NETWORK.value(config, f"tunnel.{tunnel}.{key}")
@@ -313,7 +327,7 @@ def _find_or_fail(kernel: IPRoute, name: str) -> int:
 
 
 def _ensure_ports(kernel: IPRoute, name: str, config: Mapping[str, str]) -> None:
-    """Puts the external interfaces into the bridge. One that is not there is left for when it appears."""
+    """Attach the external interfaces to a bridge, skipping those that do not exist yet."""
     for port in external_interfaces(config):
         found = _find(kernel, port)
         if found is None or ports.is_in(kernel, name, port):
@@ -324,7 +338,7 @@ def _ensure_ports(kernel: IPRoute, name: str, config: Mapping[str, str]) -> None
 
 
 def release_ports(name: str, dropped: Iterable[str]) -> None:
-    """Takes interfaces of the host out of the bridge; nothing for those that are not in it."""
+    """Detach external interfaces from a bridge, if they are attached."""
     with IPRoute() as kernel, _named(name):
         for port in dropped:
             if _find(kernel, name) and ports.is_in(kernel, name, port):
@@ -332,7 +346,7 @@ def release_ports(name: str, dropped: Iterable[str]) -> None:
 
 
 def external_interfaces(config: Mapping[str, str]) -> list[str]:
-    """The names in `bridge.external_interfaces`."""
+    """Return the interface names listed in `bridge.external_interfaces`."""
     return _parts(config.get("bridge.external_interfaces", ""))
 
 

@@ -1,6 +1,4 @@
-"""The DHCP and DNS server of a network: one dnsmasq, which outlives this daemon (spec/networks.md 4).
-
-Owns its command line and files, and finding it again; refuses to know containers (it is given their hosts)."""
+"""Run one dnsmasq per managed network as its DHCP and DNS server. The process outlives the daemon."""
 
 import ipaddress
 import os
@@ -23,17 +21,18 @@ from lxdnode.drivers.runtime import process
 
 _USERS = ("lxd", "nobody")
 _LINK, _PID_FILE = "dnsmasq.pid", "private/dnsmasq.pid"
-"""dnsmasq gives its pid file to its account, under which others may run too: so it lies where only root comes, and a
-link has the usual name. For a dnsmasq that an earlier version has started, the file itself has that name."""
+"""dnsmasq chowns its PID file to an unprivileged user that other processes may share. The file is therefore in a
+root-only directory, with a symlink at the usual path. Earlier versions put the file itself there.
+"""
 _SESSION = "private/dnsmasq.session"
 _DIGITS = 8
-"""More than any pid has, and too few for a number that the kernel cannot be asked about."""
+"""Maximum digits to read: enough for any PID, and too few to overflow a system call argument."""
 _ACL_VERSION, _OWNER, _USER, _GROUP, _MASK, _OTHERS = 2, 0x1, 0x2, 0x4, 0x10, 0x20
 
 
 @dataclass(frozen=True)
 class Host:
-    """What a container is known by on a network. `name` is left out unless DNS answers for containers."""
+    """A static lease for one NIC of a container. `name` is published only if DNS is managed."""
 
     name: str
     hwaddr: str
@@ -42,14 +41,19 @@ class Host:
 
 
 def is_wanted(config: Mapping[str, str]) -> bool:
-    """Whether a network has a dnsmasq at all."""
+    """Return whether a network needs a dnsmasq, which it does if it has an IP address."""
     return is_set(config, "ipv4.address") or is_set(config, "ipv6.address")
 
 
 async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> None:
-    """Has a dnsmasq run with this configuration; one that does already is left alone.
+    """Start or restart a network's dnsmasq, unless it is already running with this configuration.
 
-    `directory`: D/networks/NETWORK. DriverError with dnsmasq's words, such as an address that is in use."""
+    Args:
+        directory: The network's directory, `networks/NAME` under the state directory.
+
+    Raises:
+        DriverError: dnsmasq is missing or failed to start, for example because the address is in use.
+    """
     raw = directory / "dnsmasq.raw"
     _make_hosts_folder(directory / "dnsmasq.hosts")
     wanted_raw = config.get("raw.dnsmasq", "") + "\n"
@@ -58,14 +62,14 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
     if any(word.startswith("--dhcp-leasefile=") for word in command):
         close_file(directory / "dnsmasq.leases")
     if _running(directory) == command and raw.exists() and raw.read_text() == wanted_raw:
-        if not (directory / _SESSION).exists():  # An earlier version has started it.
+        if not (directory / _SESSION).exists():  # Started by an earlier version.
             _note_session(directory)
         return
     await stop(directory)
     raw.write_text(wanted_raw)
     _hide_pid_file(directory)
     try:
-        await run(*command, is_service=True, name=f"dnsmasq of {network}")
+        await run(*command, is_service=True, name=f"dnsmasq for network {network}")
     except DriverError as error:
         if "is not installed" in str(error):
             raise DriverError("dnsmasq is required for LXD managed bridges.") from None
@@ -74,23 +78,28 @@ async def ensure(network: str, directory: Path, config: Mapping[str, str]) -> No
 
 
 def close_file(file: Path) -> None:
-    """Has a file of a network be there, for root alone; dnsmasq opens its own while it is root. Who may read one can
-    keep it locked, by reading it into memory that is never there."""
+    """Create a network's file if necessary and make it root-only. dnsmasq opens its files before dropping privileges.
+
+    Any user who can read the file could keep it locked by stalling a read on a page fault.
+    """
     with suppress(OSError):  # The disk may be full.
         file.touch(mode=0o600)
         file.chmod(0o600)
 
 
 def _make_hosts_folder(folder: Path) -> None:
-    """For root and the account of dnsmasq alone: who may list it can keep it locked, and the daemon would stand still.
-    Rejected: that account as its owner, who could put links there; and the group of dnsmasq, in which people are."""
+    """Create the static lease directory, with an ACL that admits only root and the dnsmasq user.
+
+    Anyone who can list the directory could keep it locked and block the daemon. The dnsmasq user must not own it,
+    because it could plant symlinks, and dnsmasq's group may include real users.
+    """
     folder.mkdir(mode=0o755, exist_ok=True)
     user = next(iter(_users().values()), 0)
     rights = ((_OWNER, 7, 0), (_USER, 5, user), (_GROUP, 0, 0), (_MASK, 5, 0), (_OTHERS, 0, 0))
     acl = struct.pack("<I", _ACL_VERSION) + b"".join(struct.pack("<HHI", *one) for one in rights)
     try:
         os.setxattr(folder, "system.posix_acl_access", acl)
-    except OSError:  # A file system without ACLs.
+    except OSError:  # The file system has no ACL support.
         with suppress(OSError):
             folder.chmod(0o755)
 
@@ -103,10 +112,11 @@ def _hide_pid_file(directory: Path) -> None:
 
 
 async def stop(directory: Path) -> None:
-    """Ends a network's dnsmasq and waits until it is gone; nothing when none runs.
+    """Kill a network's dnsmasq and its children, if any are running, and wait for them to exit.
 
-    So with its children, also those of one that has died: each serves a connection for as long as a container likes,
-    up to some minutes, and has the sockets that the next dnsmasq needs."""
+    Children, even of a dead dnsmasq, can serve a container's connection for minutes while holding the sockets that the
+    next dnsmasq needs.
+    """
     session = _note_session(directory)
     await _end(_open(directory))
     for pid in await trio.to_thread.run_sync(_all, session) if session else ():
@@ -114,8 +124,11 @@ async def stop(directory: Path) -> None:
 
 
 def _note_session(directory: Path) -> int:
-    """The session of a network's dnsmasq, or of the last one; 0 for none. Its children have it, and nobody can enter
-    it. Rejected: their name, which any process of that account can take, and then never tell its command line."""
+    """Record and return the session ID of a network's running or most recent dnsmasq, or 0 if there is none.
+
+    The session identifies its children, and no other process can join it. Matching by name is unsafe: any process of
+    the same user could take the name and block reads of its command line.
+    """
     session = 0
     with suppress(OSError, ValueError):
         if _running(directory) is None:
@@ -126,7 +139,7 @@ def _note_session(directory: Path) -> int:
 
 
 def _all(session: int) -> list[int]:
-    """The processes of a session. Blocks."""
+    """Return the PIDs of all processes in a session. Blocks."""
     found = []
     for pid in process.pids():
         with suppress(OSError):
@@ -142,21 +155,22 @@ async def _end(found: process.Process | None) -> None:
 
 
 async def wait_end(directory: Path) -> None:
-    """Returns when a network's dnsmasq has ended; at once when none runs."""
+    """Wait until a network's dnsmasq exits. Returns immediately if it is not running."""
     if (found := _open(directory)) is not None:
         await found.wait()
 
 
 def runs(directory: Path) -> bool:
-    """Whether a network's dnsmasq runs."""
+    """Return whether a network's dnsmasq is running."""
     return _running(directory) is not None
 
 
 def command_line(network: str, directory: Path, config: Mapping[str, str]) -> list[str]:
-    """The words that start a network's dnsmasq.
+    """Return the command line that starts a network's dnsmasq.
 
-    It does not ask a new address first whether it is in use (nor does LXD's): that takes three seconds of each first
-    lease, in which nobody else gets one."""
+    As in LXD, `--no-ping` is used. Probing an address would delay each first lease by three seconds and block other
+    clients meanwhile.
+    """
     user = next(iter(_users()), "root")
     return [
         "dnsmasq", "--strict-order", "--bind-interfaces", f"--pid-file={directory / _PID_FILE}",
@@ -201,7 +215,7 @@ def _ipv6(network: str, directory: Path, config: Mapping[str, str]) -> Iterator[
 
 
 def _leasing(directory: Path) -> tuple[str, ...]:
-    """What DHCP of either version needs once."""
+    """Return the dnsmasq options that DHCPv4 and DHCPv6 share."""
     return (
         "--dhcp-no-override",
         "--dhcp-authoritative",
@@ -218,7 +232,7 @@ def _dns(config: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def _users() -> dict[str, int]:
-    """Those of the accounts for a dnsmasq that this host has, the best first, with their ids."""
+    """Return the existing users that dnsmasq may run as, with their UIDs, in order of preference."""
     found = {}
     for name in _USERS:
         with suppress(KeyError):
@@ -227,7 +241,7 @@ def _users() -> dict[str, int]:
 
 
 def write_hosts(directory: Path, config: Mapping[str, str], hosts: Iterable[Host]) -> None:
-    """Makes the static leases those of `hosts` and has a running dnsmasq read them."""
+    """Replace a network's static leases with `hosts`, and make a running dnsmasq reload them."""
     folder = directory / "dnsmasq.hosts"
     wanted = host_files(config, hosts)
     present = {path.name: path.read_text() for path in folder.iterdir()}
@@ -259,8 +273,14 @@ def host_files(config: Mapping[str, str], hosts: Iterable[Host]) -> dict[str, st
 
 
 def _noted(pid_file: Path) -> int:
-    """The number in a pid file. OSError, ValueError. Whoever reaches it as dnsmasq's account chooses its size, and
-    by a lease how long it takes to open."""
+    """Read the number in a PID file.
+
+    The read is bounded and non-blocking, because the dnsmasq user could enlarge the file or hold a lease on it.
+
+    Raises:
+        OSError: The file cannot be read.
+        ValueError: The file does not contain a number.
+    """
     file = os.open(pid_file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         return int(os.read(file, _DIGITS))
@@ -269,8 +289,13 @@ def _noted(pid_file: Path) -> int:
 
 
 def _running(directory: Path, pid: int = 0) -> list[str] | None:
-    """The command line of a network's dnsmasq, or None. It is told from another process that got its number by its
-    user, and by the name of the pid file, which is in that command line. `pid`: another than the noted one."""
+    """Return the command line of a network's dnsmasq, or None if it is not running.
+
+    PID reuse is detected by checking the process's user and its `--pid-file` option.
+
+    Args:
+        pid: Process to check instead of the one in the PID file.
+    """
     try:
         found = process.words(pid or _noted(directory / _LINK), "cmdline", [0, *_users().values()])
     except (OSError, ValueError):
@@ -280,10 +305,10 @@ def _running(directory: Path, pid: int = 0) -> list[str] | None:
 
 
 def _open(directory: Path, pid: int = 0) -> process.Process | None:
-    """A network's dnsmasq that lives, or None. `pid`: as for `_running`."""
+    """Return a network's running dnsmasq process, or None. `pid` overrides the PID file."""
     try:
         found = process.Process.open(pid or _noted(directory / _LINK))
     except (OSError, ValueError):
         return None
-    # Looked at only now, when the number can no longer pass to another process unseen.
+    # Check after opening the pidfd, so that PID reuse cannot go unnoticed.
     return found if found and _running(directory, pid) and found.alive else None

@@ -1,7 +1,4 @@
-"""Fans: each host of an underlay has a part of an overlay for its containers, by its own address (spec/networks.md 7).
-
-Owns the arithmetic, and what a fan is in the words of a standard network; refuses to look at the host
-(`underlay.py` does)."""
+"""Address arithmetic for fan networks, where each host's overlay subnet is derived from its underlay address."""
 
 import ipaddress
 from collections.abc import Mapping
@@ -11,12 +8,16 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from lxdnode.drivers.config import parse_integer
 
 _HEADERS = 50
-"""Bytes that a frame gains on its way through the underlay."""
+"""VXLAN encapsulation overhead in bytes."""
 
 
 @dataclass(frozen=True)
 class Fan:
-    """An overlay that is spread over the hosts of an underlay. ValueError with LXD's words if sizes do not fit."""
+    """A fan network: an overlay subnet that is divided among the hosts of an underlay subnet.
+
+    Raises:
+        ValueError: The subnet sizes are unsupported.
+    """
 
     overlay: IPv4Network
     underlay: IPv4Network
@@ -31,33 +32,37 @@ class Fan:
 
     @property
     def shift(self) -> int:
-        """By how many bits a host's number stands further left in the overlay than in the underlay."""
+        """Number of bits by which a host number is shifted left to form its overlay subnet."""
         return self.underlay.prefixlen - self.overlay.prefixlen
 
     def bridge(self, host: IPv4Address) -> IPv4Interface:
-        """The address of the bridge of a host."""
+        """Return the overlay bridge address of the host with the given underlay address."""
         number = int(host) & int(self.underlay.hostmask)
         return IPv4Interface((int(self.overlay.network_address) | number << self.shift | 1, self.overlay.prefixlen))
 
     def number(self, address: IPv4Address) -> int:
-        """The number of the host that has an address of the overlay."""
+        """Return the underlay host number of the host that serves an overlay address."""
         return (int(address) & int(self.overlay.hostmask)) >> self.shift
 
 
 def is_fan(config: Mapping[str, str]) -> bool:
-    """Whether a network is a fan."""
+    """Return whether a network has `bridge.mode=fan`."""
     return config.get("bridge.mode") == "fan"
 
 
 def of(config: Mapping[str, str]) -> Fan:
-    """The fan of a network whose underlay is chosen. ValueError with LXD's words."""
+    """Build a `Fan` from a network configuration with a resolved underlay, or raise `ValueError`."""
     overlay = config.get("fan.overlay_subnet") or "240.0.0.0/8"
     return Fan(IPv4Network(overlay), IPv4Network(config.get("fan.underlay_subnet", "")))
 
 
 def flatten(config: Mapping[str, str], host: IPv4Address, mtu: int) -> dict[str, str]:
-    """What a fan is on a host, in the keys of a standard network: that is what its bridge, DHCP and firewall need.
-    `host`, `mtu`: of the host's interface in the underlay."""
+    """Translate a fan's configuration into the equivalent standard bridge configuration for one host.
+
+    Args:
+        host: The host's underlay address.
+        mtu: MTU of the host's underlay interface.
+    """
     bridge = of(config).bridge(host)
     own = ipaddress.ip_network((bridge.ip, 24), strict=False)
     wanted = parse_integer(config.get("bridge.mtu", ""))

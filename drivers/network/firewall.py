@@ -1,8 +1,8 @@
-"""The firewall of networks: one nftables table per network, replaced as a whole (spec/networks.md 5).
+"""Firewall and NAT rules of managed networks, in one atomically replaced nftables table per network.
 
-Owns the rules, equal in effect to LXD's but for `_LENT`, and reading what there is; refuses to touch any other table
-(`openings.py` does). Rejected: LXD's iptables rules with a comment each, which must be found and deleted one by one and
-are half there in between."""
+The rules have the same effect as LXD's, except for the source port range `_LENT`. LXD's commented iptables rules are
+avoided, because they must be found and deleted one at a time.
+"""
 
 import ipaddress
 import json
@@ -14,60 +14,62 @@ from lxdnode.drivers.config import is_false, is_true
 from lxdnode.drivers.network.keys import is_set
 
 FAMILY = {4: "ip", 6: "ip6"}
-"""nftables' word for a version of IP."""
+"""nftables family name for each IP version."""
 _DHCP = {4: "67", 6: "547"}
 _PORTS = {"input": ("iifname", "dport"), "output": ("oifname", "sport")}
 _LENT = "32768-65535"
-"""The ports of the host from which containers send. The kernel would leave each the port that it has chosen, also one
-of a service or a proxy, and take for an answer whatever the other machine sends there afterwards."""
+"""Source ports for masquerading. By default the kernel keeps a container's source port, even if a host service or proxy
+uses it, and then treats later traffic to that port as replies.
+"""
 Listing = list[dict[str, Any]]
-"""What nftables has: tables, chains and rules, each as {kind: fields}."""
+"""A parsed nftables JSON ruleset: tables, chains and rules, each as {kind: fields}."""
 
 
 def table(network: str) -> str:
-    """The name of a network's table, in the family inet."""
+    """Return the name of a network's nftables table, which is in the `inet` family."""
     return f"lxd-node-{network}"
 
 
 async def read() -> Listing:
-    """All tables, chains and rules of this host, without the elements of sets. DriverError."""
+    """Return the host's nftables tables, chains and rules, without set elements."""
     found: Listing = json.loads(await run("nft", "--json", "--terse", "list", "ruleset"))["nftables"]
     return found
 
 
 async def apply(network: str, config: Mapping[str, str]) -> None:
-    """Puts the rules of a network in force in one step; a network without rules has no table."""
+    """Atomically replace a network's nftables table. A network that needs no rules gets no table."""
     await run("nft", "-f", "-", stdin=(_absent(network) + ruleset(network, config)).encode())
 
 
 async def remove(network: str) -> None:
-    """Removes the rules of a network; nothing when there are none."""
+    """Delete a network's nftables table if it exists."""
     await run("nft", "-f", "-", stdin=_absent(network).encode())
 
 
 def is_whole(listing: Iterable[Mapping[str, Any]], network: str, config: Mapping[str, str]) -> bool:
-    """Whether a network has as many rules as `apply` gives it."""
+    """Return whether a ruleset listing has the expected number of rules for a network."""
     present = [item for item in listing if item.get("rule", {}).get("table") == table(network)]
     return len(present) == sum(map(len, _chains(network, config).values()))
 
 
 def _absent(network: str) -> str:
-    # Deleting a table that does not exist is an error; declaring one that exists is none.
+    # Declare the table first, because deleting a missing table is an error.
     return f"table inet {table(network)}\ndelete table inet {table(network)}\n"
 
 
 def ruleset(network: str, config: Mapping[str, str]) -> str:
-    """The table of a network as nft reads it; "" when its configuration asks for no rule."""
+    """Return a network's table in nft syntax, or "" if its configuration needs no rules."""
     lines = [line for head, rules in _chains(network, config).items() if rules for line in _chain(head, rules)]
     return "\n".join([f"table inet {table(network)} {{", *lines, "}", ""]) if lines else ""
 
 
 def _chains(network: str, config: Mapping[str, str]) -> dict[str, list[str]]:
-    """The rules of a network by the head of their chain."""
+    """Return a network's rules, keyed by chain name and hook."""
     return {
         **{f"{hook} hook {hook} priority filter": _accepting(network, config, hook) for hook in _PORTS},
         "forward hook forward priority filter": _accepting(network, config, "forward") + _refusing(network, config),
-        # Which rule of nat comes first decides: "before" and "after" are those of the host at priority srcnat.
+        # The first matching NAT rule wins. "before" and "after" are relative to the host's own rules at priority
+        # srcnat.
         "before hook postrouting priority srcnat - 1": list(_masquerade(network, config, after=False)),
         "after hook postrouting priority srcnat + 1": list(_masquerade(network, config, after=True)),
     }
@@ -83,12 +85,12 @@ def _chain(head: str, rules: list[str]) -> Iterator[str]:
 
 
 def _versions(config: Mapping[str, str]) -> Iterator[int]:
-    """IP versions of which the network has an address."""
+    """Yield the IP versions for which a network has an address."""
     return (version for version in (4, 6) if is_set(config, f"ipv{version}.address"))
 
 
 def needs(network: str, config: Mapping[str, str], hook: str) -> Iterator[tuple[int, str]]:
-    """What must come through at a hook, as (version of IP, match): DHCP and DNS of the bridge, and what it routes."""
+    """Yield (IP version, nftables match) for the traffic that a hook must accept: DHCP, DNS and routed traffic."""
     for version in _versions(config):
         if is_false(config.get(f"ipv{version}.firewall")):
             continue
@@ -97,7 +99,7 @@ def needs(network: str, config: Mapping[str, str], hook: str) -> Iterator[tuple[
                 yield from ((version, f'{side} "{network}"') for side in ("iifname", "oifname"))
             continue
         side, port = _PORTS[hook]
-        if version == 6:  # Routers and neighbours are found by it.
+        if version == 6:  # Needed for router and neighbour discovery.
             yield version, f'{side} "{network}" meta l4proto ipv6-icmp'
         if not is_false(config.get(f"ipv{version}.dhcp")):
             for service in (f"udp {port} {_DHCP[version]}", f"udp {port} 53", f"tcp {port} 53"):
@@ -109,7 +111,7 @@ def _accepting(network: str, config: Mapping[str, str], hook: str) -> list[str]:
 
 
 def _refusing(network: str, config: Mapping[str, str]) -> list[str]:
-    """What keeps a network apart that is not to be routed."""
+    """Return the rules that reject forwarded traffic if routing is disabled for a network."""
     return [
         f'meta nfproto ipv{version} {side} "{network}" reject'
         for version in _versions(config)
@@ -125,6 +127,6 @@ def _masquerade(network: str, config: Mapping[str, str], *, after: bool) -> Iter
             subnet = ipaddress.ip_interface(config[f"ipv{version}.address"]).network
             leaving = f'oifname != "{network}" {FAMILY[version]} saddr {subnet} {FAMILY[version]} daddr != {subnet}'
             yield f"{leaving} meta l4proto {{ tcp, udp }} masquerade to :{_LENT}"
-            # Behind an authentication header of IPv6 the rule above sees no ports, and the kernel's NAT does.
+            # Behind an IPv6 authentication header, the rule above sees no ports but the kernel's NAT does.
             yield f"{leaving} ct protocol {{ tcp, udp }} drop"
             yield f"{leaving} masquerade"

@@ -1,7 +1,7 @@
-"""The network interfaces of this host, as netlink tells them (spec/networks.md 1).
+"""Query the host's network interfaces over netlink.
 
-Owns how an interface is described; refuses to change one. /sys/class/net is not read: it shows the namespace
-in which it was mounted, not the one of this process."""
+/sys/class/net is not used, because it shows the namespace in which it was mounted instead of this process's.
+"""
 
 import socket
 from dataclasses import dataclass
@@ -23,7 +23,7 @@ _FAMILIES = {2: "inet", 10: "inet6"}
 
 @dataclass(frozen=True)
 class Address:
-    """One address; `netmask` is the prefix length as text."""
+    """An IP address of an interface. `netmask` is the prefix length as a string."""
 
     family: str
     address: str
@@ -33,7 +33,7 @@ class Address:
 
 @dataclass(frozen=True)
 class Interface:
-    """One interface with its counters; `type` as in a network object, `kind` as in its state."""
+    """A host interface with its counters. `type` is the API's network type, and `kind` the type in its state."""
 
     name: str
     index: int
@@ -51,14 +51,16 @@ class Interface:
 
 
 def all_interfaces() -> list[Interface]:
-    """Every interface of this network namespace, without addresses, sorted by name. Takes about a millisecond."""
+    """Return all interfaces of this network namespace, sorted by name and without addresses."""
     with IPRoute() as kernel:
         return sorted((_describe(link) for link in kernel.get_links()), key=lambda found: found.name)
 
 
 class Listing:
-    """All interfaces, read again only when the kernel has told of a change since: it does so before the change is
-    over, so that a list is never older than the question. The counters are as old as the reading."""
+    """Cached list of the host's interfaces, refreshed after netlink link notifications.
+
+    The kernel notifies before a change completes, so the list is never stale. Its traffic counters can be.
+    """
 
     def __init__(self) -> None:
         self._events = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE)
@@ -66,7 +68,7 @@ class Listing:
         self._found: list[Interface] | None = None
 
     async def read(self) -> list[Interface]:
-        """Every interface as `all_interfaces` gives it."""
+        """Return all interfaces, rereading them only if a link has changed."""
         if self._has_news() or self._found is None:
             self._found = await trio.to_thread.run_sync(all_interfaces)
         return self._found
@@ -84,13 +86,17 @@ class Listing:
 
 
 def names() -> set[str]:
-    """The names of all interfaces of this network namespace."""
+    """Return the names of all interfaces in this network namespace."""
     with IPRoute() as kernel:
         return {link.get_attr("IFLA_IFNAME") for link in kernel.get_links()}
 
 
 def show(name: str) -> Interface:
-    """One interface with its addresses. DriverError with LXD's words when there is none."""
+    """Return an interface with its addresses.
+
+    Raises:
+        DriverError: The interface does not exist.
+    """
     with IPRoute() as kernel:
         found = kernel.link_lookup(ifname=name)
         if not found:
@@ -101,7 +107,7 @@ def show(name: str) -> Interface:
 
 
 def routed_subnets() -> list[Subnet]:
-    """The destination of every route of this host but the default ones."""
+    """Return the destination subnets of all the host's routes except default routes."""
     with IPRoute() as kernel:
         routes = [(route.get_attr("RTA_DST"), route["dst_len"]) for route in kernel.get_routes()]
     return [ip_network(f"{target}/{length}", strict=False) for target, length in routes if target and length]

@@ -1,6 +1,4 @@
-"""The configuration keys of networks and the rules that bind them together (spec/networks.md 2).
-
-Owns LXD's words for a wrong key, value or combination; refuses to look at the host."""
+"""Configuration keys of managed networks and their validation, with LXD's error messages."""
 
 from collections.abc import Mapping
 
@@ -24,11 +22,11 @@ from lxdnode.drivers.network import fan as fans
 _UNSET = ("", "none")
 _FAN_MTU = {"ipip": (1480, "an IPIP"), "vxlan": (1450, "a VXLAN")}
 _MAX_NAME = 15
-"""Characters of an interface's name; a tunnel's is NETWORK-TUNNEL."""
+"""Maximum length of an interface name. Tunnels are named NETWORK-TUNNEL."""
 
 
 def _interfaces(value: str) -> None:
-    """A comma list of names of interfaces."""
+    """Validate a comma-separated list of interface names."""
     for name in value.split(",") if value else []:
         try:
             interface_name(name.strip())
@@ -39,66 +37,66 @@ def _interfaces(value: str) -> None:
 NETWORK = Table(
     "Invalid network configuration key: {key}",
     [
-        Key("bridge.driver", one_of("native", "openvswitch"), default="native", doc="What makes the bridge."),
-        Key("bridge.external_interfaces", _interfaces, member=True, doc="Interfaces of the host to put in."),
-        Key("bridge.hwaddr", extension="network_hwaddr", doc="MAC of the bridge; else the kernel's."),
-        Key("bridge.mode", one_of("standard", "fan"), default="standard", doc="How addresses are given."),
-        Key("bridge.mtu", integer, doc="MTU; 1500, or 1400 with a tunnel."),
-        Key("dns.domain", default="lxd", doc="Domain of the names that DNS answers for."),
-        Key("dns.mode", one_of("dynamic", "managed", "none"), default="managed", doc="Whose names DNS takes."),
-        Key("fan.overlay_subnet", network_address(4), default="240.0.0.0/8", doc="Overlay of the fan."),
-        Key("fan.type", one_of("vxlan", "ipip"), default="vxlan", doc="Tunnels of the fan."),
-        Key("fan.underlay_subnet", or_words(network_address(4), "auto"), doc="Underlay of the fan."),
-        Key("ipv4.address", or_words(host_address(4), "none", "auto"), doc="Address of the bridge, CIDR."),
-        Key("ipv4.dhcp", boolean, default="true", doc="Give leases."),
-        Key("ipv4.dhcp.expiry", default="1h", extension="network_dhcp_expiry", doc="Time of a lease."),
-        Key("ipv4.dhcp.gateway", address, extension="network_dhcp_gateway", doc="Gateway of the leases."),
-        Key("ipv4.dhcp.ranges", doc="FIRST-LAST,...; else all but the bridge and the ends."),
+        Key("bridge.driver", one_of("native", "openvswitch"), default="native", doc="Bridge driver."),
+        Key("bridge.external_interfaces", _interfaces, member=True, doc="Comma-separated host interfaces to attach to the bridge."),
+        Key("bridge.hwaddr", extension="network_hwaddr", doc="MAC address of the bridge; chosen by the kernel if unset."),
+        Key("bridge.mode", one_of("standard", "fan"), default="standard", doc="Bridge operation mode."),
+        Key("bridge.mtu", integer, doc="MTU of the bridge; 1500 by default, or 1400 with a tunnel."),
+        Key("dns.domain", default="lxd", doc="Domain for DHCP clients and DNS resolution."),
+        Key("dns.mode", one_of("dynamic", "managed", "none"), default="managed", doc="DNS registration mode."),
+        Key("fan.overlay_subnet", network_address(4), default="240.0.0.0/8", doc="Overlay subnet of the fan."),
+        Key("fan.type", one_of("vxlan", "ipip"), default="vxlan", doc="Tunnel type of the fan."),
+        Key("fan.underlay_subnet", or_words(network_address(4), "auto"), doc="Underlay subnet of the fan."),
+        Key("ipv4.address", or_words(host_address(4), "none", "auto"), doc="IPv4 address of the bridge in CIDR notation."),
+        Key("ipv4.dhcp", boolean, default="true", doc="Whether to allocate addresses with DHCP."),
+        Key("ipv4.dhcp.expiry", default="1h", extension="network_dhcp_expiry", doc="DHCP lease time."),
+        Key("ipv4.dhcp.gateway", address, extension="network_dhcp_gateway", doc="Gateway address announced by DHCP."),
+        Key("ipv4.dhcp.ranges", doc="Comma-separated DHCP ranges (FIRST-LAST); all usable addresses by default."),
         Key("ipv4.firewall", boolean, default="true", extension="network_firewall_filtering",
-            doc="Make filter rules."),
-        Key("ipv4.nat", boolean, default="false", doc="Masquerade what leaves."),
+            doc="Whether to generate firewall filter rules."),
+        Key("ipv4.nat", boolean, default="false", doc="Whether to masquerade outbound traffic."),
         Key("ipv4.nat.order", one_of("before", "after"), default="before", extension="network_nat_order",
-            doc="Before or after the host's own rules."),
-        Key("ipv4.routes", extension="network_routes", doc="More subnets behind the bridge, CIDR,..."),
-        Key("ipv4.routing", boolean, default="true", doc="Forward between the bridge and others."),
-        Key("ipv6.address", or_words(host_address(6), "none", "auto"), doc="Address of the bridge, CIDR."),
-        Key("ipv6.dhcp", boolean, default="true", doc="More than router advertisements."),
-        Key("ipv6.dhcp.expiry", default="1h", extension="network_dhcp_expiry", doc="Time of a lease."),
-        Key("ipv6.dhcp.ranges", doc="FIRST-LAST,... with ipv6.dhcp.stateful."),
-        Key("ipv6.dhcp.stateful", boolean, default="false", doc="Leases instead of SLAAC."),
+            doc="Whether the NAT rules come before or after the host's own."),
+        Key("ipv4.routes", extension="network_routes", doc="Comma-separated additional CIDR subnets to route to the bridge."),
+        Key("ipv4.routing", boolean, default="true", doc="Whether to route traffic in and out of the bridge."),
+        Key("ipv6.address", or_words(host_address(6), "none", "auto"), doc="IPv6 address of the bridge in CIDR notation."),
+        Key("ipv6.dhcp", boolean, default="true", doc="Whether to offer DHCPv6 in addition to router advertisements."),
+        Key("ipv6.dhcp.expiry", default="1h", extension="network_dhcp_expiry", doc="DHCP lease time."),
+        Key("ipv6.dhcp.ranges", doc="Comma-separated DHCP ranges (FIRST-LAST), used with ipv6.dhcp.stateful."),
+        Key("ipv6.dhcp.stateful", boolean, default="false", doc="Whether to allocate addresses with DHCPv6 instead of SLAAC."),
         Key("ipv6.firewall", boolean, default="true", extension="network_firewall_filtering",
-            doc="Make filter rules."),
-        Key("ipv6.nat", boolean, default="false", doc="Masquerade what leaves."),
+            doc="Whether to generate firewall filter rules."),
+        Key("ipv6.nat", boolean, default="false", doc="Whether to masquerade outbound traffic."),
         Key("ipv6.nat.order", one_of("before", "after"), default="before", extension="network_nat_order",
-            doc="Before or after the host's own rules."),
-        Key("ipv6.routes", extension="network_routes", doc="More subnets behind the bridge, CIDR,..."),
-        Key("ipv6.routing", boolean, default="true", doc="Forward between the bridge and others."),
-        Key("raw.dnsmasq", doc="Further configuration of dnsmasq."),
-        Key("tunnel.*.protocol", one_of("vxlan", "gre"), doc="Kind of the tunnel."),
-        Key("tunnel.*.local", address, doc="This end."),
-        Key("tunnel.*.remote", address, doc="The other end."),
+            doc="Whether the NAT rules come before or after the host's own."),
+        Key("ipv6.routes", extension="network_routes", doc="Comma-separated additional CIDR subnets to route to the bridge."),
+        Key("ipv6.routing", boolean, default="true", doc="Whether to route traffic in and out of the bridge."),
+        Key("raw.dnsmasq", doc="Additional dnsmasq configuration."),
+        Key("tunnel.*.protocol", one_of("vxlan", "gre"), doc="Tunneling protocol."),
+        Key("tunnel.*.local", address, doc="Local address of the tunnel."),
+        Key("tunnel.*.remote", address, doc="Remote address of the tunnel."),
         Key("tunnel.*.group", address, default="239.0.0.1", doc="Multicast group (vxlan)."),
         Key("tunnel.*.interface", interface_name, extension="network_vxlan_interface",
-            doc="Interface of the multicast."),
-        Key("tunnel.*.id", integer, default="1", doc="Number of the vxlan."),
-        Key("tunnel.*.port", port, default="0", doc="UDP port of the vxlan."),
+            doc="Host interface for multicast VXLAN."),
+        Key("tunnel.*.id", integer, default="1", doc="VXLAN network identifier."),
+        Key("tunnel.*.port", port, default="0", doc="UDP port of the VXLAN tunnel."),
         Key("user.*", live=True, doc="Anything."),
     ],
 )  # fmt: skip
 
 
 def is_set(config: Mapping[str, str], name: str) -> bool:
-    """Whether an address key holds an address (unset and `none` both mean that there is none)."""
+    """Return whether an address key holds an address, that is, it is neither unset nor `none`."""
     return config.get(name, "") not in _UNSET
 
 
 def tunnels(config: Mapping[str, str]) -> list[str]:
-    """Names of the tunnels of a network, sorted."""
+    """Return the sorted names of a network's tunnels."""
     return sorted({key.split(".")[1] for key in config if key.startswith("tunnel.")})
 
 
 def check_name(name: str) -> None:
-    """Refuses what is no name of an interface. ValueError with LXD's words."""
+    """Raise `ValueError` if a network name is not a valid interface name."""
     if not name:
         raise ValueError("No name provided")
     interface_name(name)
@@ -107,7 +105,11 @@ def check_name(name: str) -> None:
 
 
 def check(name: str, config: Mapping[str, str]) -> None:
-    """Refuses a configuration that the network `name` cannot have. InvalidKey with LXD's words."""
+    """Validate a network's configuration.
+
+    Raises:
+        InvalidKey: A key, a value or a combination of keys is invalid.
+    """
     for key in sorted(config):
         if key.startswith("tunnel.") and key.count(".") != 2:
             raise InvalidKey(f"Invalid network configuration key: {key}")

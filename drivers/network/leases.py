@@ -1,6 +1,4 @@
-"""The leases that a network's dnsmasq gave, from its lease file (spec/networks.md 4).
-
-Owns the file's format; refuses to know which container has which MAC."""
+"""Read and edit dnsmasq's DHCP lease file."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,7 +10,7 @@ _MAC_LENGTH = 17
 
 @dataclass(frozen=True)
 class Lease:
-    """One lease; `type` is static or dynamic."""
+    """A DHCP lease. `type` is "static" or "dynamic"."""
 
     hostname: str
     hwaddr: str
@@ -21,7 +19,11 @@ class Lease:
 
 
 def read(directory: Path) -> list[Lease]:
-    """The dynamic leases in `directory`/dnsmasq.leases. DriverError with LXD's words when there is no file."""
+    """Return the dynamic leases in a network directory's `dnsmasq.leases`.
+
+    Raises:
+        DriverError: The lease file does not exist.
+    """
     try:
         text = (directory / "dnsmasq.leases").read_text(errors="replace")
     except FileNotFoundError:
@@ -30,13 +32,13 @@ def read(directory: Path) -> list[Lease]:
 
 
 def holds(directory: Path, hwaddrs: set[str]) -> bool:
-    """Whether there is a lease of any of these MACs."""
+    """Return whether any of the given MAC addresses has a lease."""
     path = directory / "dnsmasq.leases"
     return path.exists() and any(lease.hwaddr in hwaddrs for lease in read(directory))
 
 
 def drop(directory: Path, hwaddrs: set[str]) -> None:
-    """Removes the leases of some MACs; dnsmasq must not run, it would write its own list over it."""
+    """Remove the leases of the given MAC addresses. dnsmasq must be stopped, or it would overwrite the file."""
     path = directory / "dnsmasq.leases"
     if not path.exists():
         return
@@ -49,7 +51,7 @@ def drop(directory: Path, hwaddrs: set[str]) -> None:
 
 
 def _parse(line: str) -> Lease | None:
-    """EXPIRY MAC ADDRESS NAME CLIENT; of DHCPv6 the MAC is the end of the client's DUID."""
+    """Parse a lease line, `EXPIRY MAC ADDRESS NAME CLIENT`. For DHCPv6, the MAC is the end of the client's DUID."""
     fields = line.split()
     if len(fields) < 5:
         return None

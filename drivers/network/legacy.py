@@ -1,8 +1,8 @@
-"""The firewall of before nftables, which `iptables-legacy` fills: Docker's or ufw's on some hosts.
+"""Detect iptables-legacy policies, such as Docker's or ufw's, that drop a managed network's traffic.
 
-Owns finding out whether it drops what a network needs, and the commands that open it; refuses to change it. The kernel
-is asked itself, by the calls of that tool: no process is started, and nothing is asked of a host that has no such
-rules, where the question alone would make tables."""
+The rules are never changed; the user is told which commands to run. They are read with getsockopt instead of a
+subprocess, and only if the `filter` table exists, because the query itself would create it.
+"""
 
 import ctypes
 import os
@@ -18,21 +18,25 @@ _libc = ctypes.CDLL(None, use_errno=True)
 _GET_INFO, _GET_ENTRIES = 64, 65
 _HOOKS = {"input": 1, "forward": 2, "output": 3}
 _INFO = struct.Struct("32s I 5I 5I I I")
-"""Name, hooks that the table has, offsets of their first and of their last rule, number and bytes of all rules."""
+"""`struct ipt_getinfo`: table name, valid hooks, offsets of each hook's first and last rule, rule count and size."""
 _SIDES = {"iifname": "-i", "oifname": "-o"}
 _DROP = -1
 _TARGET = 32
-"""Bytes of a rule's target before its verdict."""
+"""Offset of the verdict in a rule's target, in bytes."""
 _FAMILIES = {
     4: (socket.AF_INET, socket.IPPROTO_IP, 112, "/proc/thread-self/net/ip_tables_names", "iptables-legacy"),
     6: (socket.AF_INET6, socket.IPPROTO_IPV6, 168, "/proc/thread-self/net/ip6_tables_names", "ip6tables-legacy"),
 }
-"""By version of IP: family and level of the calls, bytes of a rule before its target, tables in use, the tool."""
+"""Per IP version: socket family, getsockopt level, size of a rule header, file that lists active tables, and command.
+"""
 
 
 def advice(network: str, config: Mapping[str, str]) -> str:
-    """The commands that have this firewall let a network through; "" when it drops nothing that the network needs, or
-    has rules for it: its owner has decided then."""
+    """Return the iptables-legacy commands that would allow a network's traffic.
+
+    Returns "" if nothing is dropped, or if existing rules mention the network, since the administrator has then
+    decided.
+    """
     return " && ".join(command for version in _FAMILIES for command in _commands(network, config, version))
 
 
@@ -49,14 +53,14 @@ def _commands(network: str, config: Mapping[str, str], version: int) -> Iterator
 
 
 def _read(version: int) -> tuple[bytes, dict[str, int]]:
-    """The rules of the table `filter` as the kernel has them, and the verdict with which each chain ends."""
+    """Return the raw rules of the `filter` table and the policy verdict of each built-in chain."""
     family, level, head, names, _ = _FAMILIES[version]
     path = Path(names)
     if not path.exists() or "filter" not in path.read_text().split():
         return b"", {}
     with suppress(OSError), socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as asking:
         info = _INFO.unpack(_ask(asking, level, _GET_INFO, b"filter", _INFO.size))
-        start = 40  # The name and the size, aligned.
+        start = 40  # Size of the header (name and size), with padding.
         request = struct.pack("32s I", b"filter", info[-1])
         rules = _ask(asking, level, _GET_ENTRIES, request, start + info[-1])[start:]
         verdicts = {hook: rules[info[7 + number] + head + _TARGET :] for hook, number in _HOOKS.items()}
@@ -65,7 +69,7 @@ def _read(version: int) -> tuple[bytes, dict[str, int]]:
 
 
 def _ask(asking: socket.socket, level: int, option: int, question: bytes, size: int) -> bytes:
-    """What the kernel answers to an option whose value is the question. OSError."""
+    """Call getsockopt with `question` as the initial buffer contents and return the result, or raise `OSError`."""
     answer, length = ctypes.create_string_buffer(question, size), ctypes.c_uint(size)
     if _libc.getsockopt(asking.fileno(), level, option, answer, ctypes.byref(length)):
         error = ctypes.get_errno()

@@ -1,6 +1,4 @@
-"""A managed network on this host: the bridge with its firewall and dnsmasq, started, repaired and stopped.
-
-Owns the order of the steps (spec/networks.md 5); refuses to know which member this is or who uses the network."""
+"""Start, repair and stop a managed network on this host: its bridge, firewall rules and dnsmasq."""
 
 import shutil
 from collections.abc import Iterable, Mapping
@@ -18,12 +16,12 @@ from lxdnode.drivers.network.firewall import Listing
 from lxdnode.drivers.runtime.netlink import Interface
 
 NETWORKS = "networks"
-"""The directory below the state directory that holds the networks' files, by name."""
+"""Subdirectory of the state directory that contains one directory per network."""
 
 
 @dataclass(frozen=True)
 class Network:
-    """One network by its name and configuration, with its files in `state`/networks/NAME."""
+    """A managed network on this host. Its files are in `networks/NAME` under the state directory `state`."""
 
     state: Path
     name: str
@@ -31,11 +29,14 @@ class Network:
 
     @cached_property
     def _plain(self) -> Mapping[str, str]:
-        """Its configuration as a standard network of this host. Blocks the first time if it is a fan. DriverError."""
+        """The network's configuration, with a fan translated to a standard bridge for this host.
+
+        For a fan, the first access blocks and may raise `DriverError`.
+        """
         if not fan.is_fan(self.config):
             return self.config
         if self.config.get("fan.type") == "ipip":
-            raise DriverError("fan.type=ipip needs a patch that only Ubuntu's kernels have: use vxlan")
+            raise DriverError("fan.type=ipip requires a kernel patch that only Ubuntu has. Use fan.type=vxlan")
         try:
             return fan.flatten(self.config, *underlay.place(fan.of(self.config).underlay))
         except ValueError as error:
@@ -43,20 +44,21 @@ class Network:
 
     @property
     def directory(self) -> Path:
-        """Where its lease file and static leases are."""
+        """The directory that holds the network's lease file and static leases."""
         return self.state / NETWORKS / self.name
 
     async def start(self, hosts: Iterable[Host] = ()) -> None:
-        """Brings the network up, or what runs into line with the configuration, without interrupting it.
+        """Start the network, or update it to match its configuration without interruption. Idempotent.
 
-        Can be repeated at any time. DriverError with the host's or LXD's words; what was done stays, for the
-        caller to stop."""
+        Raises:
+            DriverError: A step failed. Earlier steps are not rolled back, so the caller must stop the network.
+        """
         await trio.to_thread.run_sync(lambda: self._plain)
         await self._check_own()
         self.directory.mkdir(mode=0o711, parents=True, exist_ok=True)
         await trio.to_thread.run_sync(self._release_ports)
         if await trio.to_thread.run_sync(bridge.ensure, self.name, self._plain):
-            await dnsmasq.stop(self.directory)  # It hears the bridge of before.
+            await dnsmasq.stop(self.directory)  # It is still bound to the old bridge.
         await firewall.apply(self.name, self._plain)
         if dnsmasq.is_wanted(self._plain):
             await dnsmasq.ensure(self.name, self.directory, self._plain)
@@ -65,31 +67,39 @@ class Network:
             await dnsmasq.stop(self.directory)
 
     async def open_firewalls(self) -> None:
-        """Has the other firewalls of this host let the network through. DriverError that says what to run when one
-        cannot be changed."""
+        """Add rules that allow the network's traffic to the host's other firewalls, such as Docker's or ufw's.
+
+        Raises:
+            DriverError: A firewall cannot be changed. The message says what to run.
+        """
         await openings.make(self.name, self._plain)
 
     @property
     def opening(self) -> str:
-        """The commands that open a firewall of `iptables-legacy` which cuts the network off; "" when none does."""
+        """The commands that would stop iptables-legacy from blocking the network, or "" if it is not blocked."""
         return legacy.advice(self.name, self._plain)
 
     def damage(self, interfaces: Mapping[str, Interface], rules: Listing | None) -> str:
-        """What others have done to the network since it was started, in words; "" when it is as it was. `rules`:
-        None when they are not to be looked at."""
+        """Describe how the network was broken externally since it was started, or return "" if it is intact.
+
+        Args:
+            rules: The current nftables ruleset, or None to skip the firewall checks.
+        """
         if found := bridge.damage(self.name, self._plain, interfaces):
             return found
         if not self.is_served:
-            return "its dnsmasq was ended"
+            return "its dnsmasq has exited"
         if rules is None:
             return ""
         if not firewall.is_whole(rules, self.name, self._plain):
             return "its firewall rules were removed"
-        return "" if openings.are_made(rules, self.name, self._plain) else "another firewall of this host cut it off"
+        return "" if openings.are_made(rules, self.name, self._plain) else "another firewall on this host blocks it"
 
     def _release_ports(self) -> None:
-        """Lets those interfaces of the host go that were wanted before and are no longer: a file says which, since
-        another daemon may have taken them."""
+        """Detach the external interfaces that were removed from the configuration.
+
+        The previous list is kept in a file, because an earlier daemon process may have attached them.
+        """
         note, wanted = self.directory / "ports", bridge.external_interfaces(self._plain)
         before = note.read_text().split() if note.exists() else []
         if dropped := set(before) - set(wanted):
@@ -101,57 +111,57 @@ class Network:
 
     @property
     def is_served(self) -> bool:
-        """Whether its DHCP and DNS server runs, if it is to have one."""
+        """Whether the network's dnsmasq is running or is not needed."""
         return not dnsmasq.is_wanted(self._plain) or dnsmasq.runs(self.directory)
 
     async def wait_unserved(self) -> None:
-        """Returns when its DHCP and DNS server has ended, by our own doing or not; at once when none runs. Never
-        returns when it is to have none."""
+        """Wait until the network's dnsmasq is not running, for any reason. Waits forever if the network needs none."""
         if not dnsmasq.is_wanted(self._plain):
             await trio.sleep_forever()
         await dnsmasq.wait_end(self.directory)
 
     @property
     def has_external(self) -> bool:
-        """Whether interfaces of the host are to be in the bridge."""
+        """Whether the network has external interfaces configured."""
         return bool(bridge.external_interfaces(self._plain))
 
     async def admit(self) -> None:
-        """Puts those of the host's interfaces into the bridge that have come since it was started."""
+        """Attach the external interfaces that have appeared since the network was started."""
         await trio.to_thread.run_sync(bridge.ensure_ports, self.name, self._plain)
 
     async def stop(self) -> None:
-        """Takes the network down; its files stay. Nothing when it is down."""
+        """Stop the network if it is running, and keep its files."""
         await dnsmasq.stop(self.directory)
         await firewall.remove(self.name)
         await openings.make(self.name, {})
         await trio.to_thread.run_sync(bridge.remove, self.name)
 
     async def delete(self) -> None:
-        """Takes the network down and removes its files; nothing when it was never started here."""
+        """Stop the network and delete its files. Does nothing if it was never started on this host."""
         if self.directory.exists():
             await self.stop()
             await trio.to_thread.run_sync(shutil.rmtree, self.directory)
 
     async def _check_own(self) -> None:
-        """An interface of the host that has the name by chance is not taken over: the directory marks ours."""
+        """Refuse to take over an unrelated interface with the network's name. Only managed bridges have a directory."""
         if not self.directory.exists() and await trio.to_thread.run_sync(bridge.exists, self.name):
-            raise DriverError(f"this host has an interface '{self.name}' already, which is not a network of ours")
+            raise DriverError(f"interface '{self.name}' already exists on this host and is not a managed network")
 
     def write_hosts(self, hosts: Iterable[Host]) -> None:
-        """Makes the static leases those of `hosts`; nothing when the network has no dnsmasq."""
+        """Replace the network's static leases with `hosts`, if it has a dnsmasq."""
         if dnsmasq.is_wanted(self._plain):
             dnsmasq.write_hosts(self.directory, self._plain, hosts)
 
     def dhcp_server(self) -> DhcpServer:
-        """Return the configuration and the current leases of the network's DHCP server. Blocks. DriverError."""
+        """Return the configuration and current leases of the network's DHCP server. Blocks."""
         has_leases = (self.directory / "dnsmasq.leases").exists()
         return DhcpServer(self.name, self._plain, leases.read(self.directory) if has_leases else [])
 
     async def forget(self, hwaddrs: set[str]) -> None:
-        """Drops the dynamic leases of MACs that are gone, so that their addresses and names are free at once.
+        """Release the dynamic leases of the given MAC addresses, freeing their addresses and DNS names immediately.
 
-        dnsmasq keeps the leases in memory and is started anew for it; nothing when it has none of these."""
+        dnsmasq keeps leases in memory, so it is restarted if any lease matches.
+        """
         if not dnsmasq.is_wanted(self._plain) or not leases.holds(self.directory, hwaddrs):
             return
         await dnsmasq.stop(self.directory)

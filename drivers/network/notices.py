@@ -1,6 +1,7 @@
-"""What the kernel tells of changes in this network namespace, whoever makes them.
+"""Subscribe to netlink notifications about interfaces and nftables rules.
 
-Owns the netlink sockets and which news count; refuses to say what has changed: who hears of it looks."""
+Subscribers learn only that something changed, and must query the current state themselves.
+"""
 
 import errno
 import socket
@@ -12,27 +13,27 @@ import trio
 _LINKS, _ADDRESSES = 0x1, 0x10 | 0x100
 _NETFILTER, _TABLES = 12, 0x40
 _SUBSYSTEM = 10
-"""Of nftables, in the upper half of a message's type."""
+"""nftables subsystem ID, in the high byte of the message type."""
 _RULES = frozenset({2, 3, 5, 6, 8})
-"""Its messages of tables that have gone, of chains and of rules. Elements of sets come and go all the time."""
+"""Message types for table deletion and for chain and rule changes. Set elements change too often to watch."""
 _BYTES = 65_536
 
 
 async def of_links() -> AsyncIterator[None]:
-    """Yields whenever interfaces or their addresses have come, gone or changed."""
+    """Yield whenever an interface or IP address is added, removed or changed."""
     async for _ in _hear(socket.NETLINK_ROUTE, _LINKS | _ADDRESSES):
         yield
 
 
 async def of_rules() -> AsyncIterator[None]:
-    """Yields whenever chains or rules of nftables have come, gone or changed, those of today's iptables among them."""
+    """Yield whenever nftables chains or rules change, including those of iptables-nft."""
     async for data in _hear(_NETFILTER, _TABLES):
         if not data or not _RULES.isdisjoint(_kinds(data)):
             yield
 
 
 async def _hear(protocol: int, groups: int) -> AsyncIterator[bytes]:
-    """Each packet of news; b"" when some were lost, which are news like any other."""
+    """Yield each netlink notification packet, or b"" if some were lost, which also indicates a change."""
     with trio.socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol) as news:
         await news.bind((0, groups))
         while True:
@@ -55,6 +56,6 @@ def _kinds(data: bytes) -> set[int]:
 
 
 def forgive_overflow(error: OSError) -> None:
-    """More came than the socket holds: what was lost is a change like any other."""
+    """Re-raise a netlink receive error unless it is ENOBUFS, which only means that notifications were lost."""
     if error.errno != errno.ENOBUFS:
         raise error

@@ -1,8 +1,9 @@
-"""Rules of ours in the other firewalls of this host: Docker's, ufw's, firewalld's, an administrator's.
+"""Add accept rules for managed networks to the host's other firewalls, such as Docker, ufw and firewalld.
 
-What one chain drops, no other chain can accept. So what a network needs is accepted within each chain that drops what
-none of its rules takes. Owns these rules, known by their comment; refuses chains whose owner has said something of the
-network himself, and iptables of before nftables (`legacy.py` sees that)."""
+In nftables, one chain cannot accept a packet that another drops, so the rules are inserted into each chain that drops
+by default. They are identified by their comment. Chains that already have a rule for the network are left alone, and
+iptables-legacy is handled separately.
+"""
 
 import json
 import re
@@ -19,15 +20,17 @@ _TARGET = re.compile(r'"target": "([^"]+)"')
 _ADVICE = {
     "firewalld": "firewall-cmd --permanent --zone=trusted --change-interface={network} && firewall-cmd --reload",
 }
-"""By the name of a table that its owner alone may change: what has him open it."""
+"""For tables that only their owner can modify, the command that makes the owner allow a network."""
 Place = tuple[str, str, str]
-"""A chain: family, table and name."""
+"""An nftables chain as (family, table, name)."""
 
 
 async def make(network: str, config: Mapping[str, str]) -> None:
-    """Makes the rules in other firewalls what a network needs now; with an empty configuration there are none.
+    """Update a network's accept rules in the host's other firewalls. An empty `config` removes them.
 
-    DriverError that says what to run when a firewall cannot be changed."""
+    Raises:
+        DriverError: A firewall cannot be changed. The message says what to run.
+    """
     listing = await firewall.read()
     wanted, present = _wanted(listing, network, config), _present(listing, network)
     for place in sorted(wanted.keys() | present.keys()):
@@ -36,18 +39,18 @@ async def make(network: str, config: Mapping[str, str]) -> None:
         try:
             await run("nft", "-f", "-", stdin="\n".join([*removals, *additions, ""]).encode())
         except DriverError as error:
-            advice = _ADVICE.get(place[1], f"accept what {network} sends and gets in {' '.join(place)}")
-            raise DriverError(f"{error}. Open it yourself: {advice.format(network=network)}") from None
+            advice = _ADVICE.get(place[1], f"accept traffic to and from {network} in chain {' '.join(place)}")
+            raise DriverError(f"{error}. Allow the network manually: {advice.format(network=network)}") from None
 
 
 def are_made(listing: Listing, network: str, config: Mapping[str, str]) -> bool:
-    """Whether other firewalls have as many rules as `make` gives them."""
+    """Return whether the other firewalls have the expected number of accept rules for a network."""
     wanted, present = _wanted(listing, network, config), _present(listing, network)
     return all(len(present.get(place, [])) == len(rules) for place, rules in wanted.items())
 
 
 def _present(listing: Listing, network: str) -> dict[Place, list[int]]:
-    """The numbers of our rules by chain."""
+    """Return the handles of a network's existing accept rules, by chain."""
     found: dict[Place, list[int]] = {}
     for rule in (item["rule"] for item in listing if "rule" in item):
         if rule.get("comment") == firewall.table(network):
@@ -56,7 +59,7 @@ def _present(listing: Listing, network: str) -> dict[Place, list[int]]:
 
 
 def _wanted(listing: Listing, network: str, config: Mapping[str, str]) -> dict[Place, list[str]]:
-    """The rules that a network needs, by the chain that would drop what they accept."""
+    """Return the accept rules that a network needs, keyed by the chain that would otherwise drop its traffic."""
     rules: dict[Place, list[dict[str, Any]]] = {}
     for rule in (item["rule"] for item in listing if "rule" in item):
         if not rule.get("comment", "").startswith(firewall.table("")):
@@ -73,7 +76,7 @@ def _wanted(listing: Listing, network: str, config: Mapping[str, str]) -> dict[P
 
 
 def _accepting(network: str, config: Mapping[str, str], hook: str, family: str) -> Iterator[str]:
-    """In words that iptables reads as well, where the table is its own."""
+    """Yield a network's accept rules for one hook, in a form that iptables-nft can still parse in its own tables."""
     for version, match in firewall.needs(network, config, hook):
         if family in ("inet", firewall.FAMILY[version]):
             which = f"meta nfproto ipv{version} " if family == "inet" else ""
@@ -81,7 +84,7 @@ def _accepting(network: str, config: Mapping[str, str], hook: str, family: str) 
 
 
 def _drops(chain: Mapping[str, Any], rules: list[dict[str, Any]]) -> bool:
-    """Whether a chain drops or rejects what none of its rules takes, be it by its last one."""
+    """Return whether a chain drops or rejects unmatched packets, by its policy or by its last rule."""
     if chain.get("policy") == "drop":
         return True
     last = [step for step in rules[-1]["expr"] if step.keys().isdisjoint(("counter", "log"))] if rules else []
@@ -91,7 +94,7 @@ def _drops(chain: Mapping[str, Any], rules: list[dict[str, Any]]) -> bool:
 
 
 def _is_decided(network: str, place: Place, rules: Mapping[Place, Iterable[Mapping[str, Any]]]) -> bool:
-    """Whether a chain, or one that it leads to, has a rule for the network: its owner has decided then."""
+    """Return whether a chain, or one that it jumps to, already has an administrator's rule for the network."""
     seen, left = set[str](), {place[2]}
     while left:
         seen.add(name := left.pop())

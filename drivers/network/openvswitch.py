@@ -1,7 +1,8 @@
-"""Bridges of Open vSwitch and their ports, by its tool `ovs-vsctl`.
+"""Manage Open vSwitch bridges and ports with `ovs-vsctl`.
 
-Owns what differs from a bridge of the kernel; refuses addresses and links, which are set alike for both. Its functions
-block for some milliseconds. Where the kernel lacks the module, the switch's own process moves the frames."""
+Without the kernel module, bridges use the userspace datapath. The functions block for a few milliseconds, and raise
+`DriverError` if a command fails.
+"""
 
 import array
 import fcntl
@@ -17,71 +18,74 @@ from pyroute2.netlink import genlmsg
 from lxdnode.drivers.errors import DriverError
 
 _PATIENCE = "30"
-"""Seconds that the switch has to take over a change; without a limit the tool waits for ever for one that is down."""
+"""Command timeout in seconds. Without one, `ovs-vsctl` waits forever if the service is down."""
 _ETHTOOL, _GET_DRIVER, _SET_SEND_CHECKSUMS = 0x8946, 0x3, 0x17
 _BY_KERNEL, _BY_PROCESS = "openvswitch", "tun"
-"""What drives the interface of a bridge: the kernel's module, or the switch's own process."""
+"""Driver names of a bridge's interface with the kernel datapath and with the userspace datapath."""
 
 
 def is_switch(bridge: str) -> bool:
-    """Whether an interface of this host is a bridge of Open vSwitch."""
+    """Return whether a host interface is an Open vSwitch bridge."""
     return _driver(bridge) in (_BY_KERNEL, _BY_PROCESS)
 
 
 def is_in_process(bridge: str) -> bool:
-    """Whether a bridge's frames go through the switch's process: the kernel does not know its ports then."""
+    """Return whether a bridge uses the userspace datapath, whose ports the kernel does not know about."""
     return _driver(bridge) == _BY_PROCESS
 
 
 def check_runs() -> None:
-    """DriverError when the switch's process does not run."""
+    """Raise `DriverError` if the Open vSwitch daemon is not running."""
     _run("ovs-appctl", "version")
 
 
 def make(bridge: str) -> None:
-    """Makes a bridge, which is an interface of the host from then on. DriverError."""
+    """Create an Open vSwitch bridge, which appears as a host interface."""
     kind = "system" if _has_module() else "netdev"
     _ask("--may-exist", "add-br", bridge, "--", "set", "bridge", bridge, f"datapath_type={kind}")
     if not is_switch(bridge):
         _ask("del-br", bridge)
-        raise DriverError("Open vSwitch cannot make a bridge on this host: its log says why")
+        raise DriverError("Open vSwitch failed to create a bridge on this host. See its log for the cause")
 
 
 def pin(bridge: str, mtu: int, hwaddr: str) -> None:
-    """Has a bridge keep an MTU and a MAC address: the switch would choose others with each port. DriverError."""
+    """Fix a bridge's MTU and MAC address, which Open vSwitch would otherwise change as ports are added."""
     address = ["set", "bridge", bridge, f'other_config:hwaddr="{hwaddr}"']
     _ask("set", "interface", bridge, f"mtu_request={mtu}", "--", *address)
 
 
 def remove(bridge: str) -> None:
-    """Removes a bridge; its ports stay interfaces of the host. Nothing when there is none. DriverError."""
+    """Delete an Open vSwitch bridge if it exists. Its ports remain as host interfaces."""
     _ask("--if-exists", "del-br", bridge)
 
 
 def ports(bridge: str) -> set[str]:
-    """The names of a bridge's ports, also of those whose interface has gone. DriverError."""
+    """Return the names of a bridge's ports, including those whose interface no longer exists."""
     return set(_ask("list-ports", bridge).split())
 
 
 def add_port(bridge: str, port: str, vlan: int = 0) -> None:
-    """Puts an interface into a bridge, and there into a VLAN unless that is 0. DriverError."""
+    """Add an interface to an Open vSwitch bridge, with a VLAN tag unless `vlan` is 0."""
     tag = ["--", "set", "port", port, f"tag={vlan}"] if vlan else []
     _ask("--may-exist", "add-port", bridge, port, *tag)
 
 
 def remove_port(bridge: str, port: str) -> None:
-    """Takes an interface out of a bridge, or forgets one that has gone, as soon as the switch runs. DriverError."""
+    """Remove a port from an Open vSwitch bridge, without waiting for the daemon to apply the change."""
     _ask("--no-wait", "--if-exists", "del-port", bridge, port)
 
 
 def send_checksums(interface: str) -> None:
-    """Has packets leave an interface with their checksums: the switch's process passes them on as they come, and takes
-    no work off them as hardware and the kernel do. OSError."""
+    """Disable transmit checksum offload on an interface, because the userspace datapath does not compute checksums.
+
+    Raises:
+        OSError: The ethtool request failed.
+    """
     _ethtool(interface, struct.pack("=II", _SET_SEND_CHECKSUMS, 0))
 
 
 def _driver(interface: str) -> str:
-    """The name of an interface's driver; "" for one that has none, or is not there."""
+    """Return an interface's driver name, or "" if it has none or does not exist."""
     try:
         told = _ethtool(interface, struct.pack("=I", _GET_DRIVER) + bytes(192))
     except OSError:
@@ -98,7 +102,7 @@ def _ethtool(interface: str, question: bytes) -> bytes:
 
 
 def _has_module() -> bool:
-    """Whether the kernel has the switch's module by now: the service loads it."""
+    """Return whether the Open vSwitch kernel module is loaded. The service loads it on startup."""
     with GenericNetlinkSocket() as kernel:
         try:
             kernel.bind("ovs_datapath", genlmsg)
@@ -112,12 +116,16 @@ def _ask(*words: str) -> str:
 
 
 def _run(tool: str, *words: str) -> str:
-    """DriverError with the tool's words, and what to do when the switch is not installed or does not run."""
+    """Run an Open vSwitch command and return its output.
+
+    Raises:
+        DriverError: Open vSwitch is not installed or not running, or the command failed.
+    """
     if shutil.which(tool) is None:
         raise DriverError("Open vSwitch isn't installed on this system: install the package openvswitch-switch")
     done = subprocess.run([tool, f"--timeout={_PATIENCE}", *words], capture_output=True, text=True)
     if done.returncode == 0:
         return done.stdout
     if tool == "ovs-appctl" or "database connection failed" in done.stderr or done.returncode == -signal.SIGALRM:
-        raise DriverError("Open vSwitch does not answer: start its service, openvswitch-switch")
+        raise DriverError("Open vSwitch is not responding: start the openvswitch-switch service")
     raise DriverError(f"Open vSwitch: {done.stderr.strip().removeprefix('ovs-vsctl: ')}")

@@ -1,8 +1,8 @@
-"""Sends each frame of a fan to the host whose part of the overlay it is for: a program in the kernel, at the end of the
-fan's tunnel.
+"""BPF program on a fan's VXLAN tunnel that sends each frame to the host that owns its destination address.
 
-Owns the program and its loading; refuses the arithmetic of addresses (`fan.py` has it). Ubuntu's kernels have a patch
-for this, `fan-map`, and others do not. Rejected: an entry for each host, since an underlay may have 65,534."""
+It replaces the `fan-map` patch that only Ubuntu kernels have. A forwarding entry per host would not scale, since an
+underlay can have 65,534 hosts.
+"""
 
 import os
 from collections.abc import Mapping
@@ -18,15 +18,23 @@ _CLASSIFIER = 3
 _EGRESS = 0xFFFFFFF3
 _PASS, _DROP = 0, 2
 _LOAD_BYTES, _SET_TUNNEL_KEY = 26, 21
-"""The kernel's functions for programs."""
+"""BPF helper function IDs."""
 _IP, _ARP = 0x0800, 0x0806
 _IP_TARGET, _ARP_TARGET = 14 + 16, 14 + 24
-"""Where a frame has the address that it is for."""
+"""Offsets of the destination IP address in IPv4 and ARP frames."""
 
 
 def steer(kernel: Any, link: int, config: Mapping[str, str]) -> None:
-    """Has what leaves through a tunnel go to the right host of a fan. `config`: as `fan.flatten` gives it. DriverError,
-    NetlinkError."""
+    """Attach the fan's BPF program to the egress of a tunnel interface.
+
+    Args:
+        link: Interface index of the tunnel.
+        config: The fan's configuration, translated to a standard bridge.
+
+    Raises:
+        DriverError: The program could not be loaded.
+        NetlinkError: The program could not be attached.
+    """
     spread = fan.of(config)
     program = _load(_program(spread, spread.number(IPv4Interface(config["ipv4.address"]).ip)))
     try:
@@ -39,10 +47,11 @@ def steer(kernel: Any, link: int, config: Mapping[str, str]) -> None:
 
 
 def _program(fan: Fan, own: int) -> bytes:
-    """Reads the address that a frame is for, and writes the one of its host into the tunnel's key. What is for this
-    host (its number is `own`), for all or for nobody ends here: the bridge floods it.
+    """Assemble the BPF program that sets the tunnel's remote address from a frame's destination IP.
 
-    Tuples are jumps to the end, where a frame is dropped."""
+    Frames for this host (number `own`), for the broadcast address or for no host are dropped, since the bridge floods
+    them. Tuples in the instruction list are conditional jumps to the final drop.
+    """
     mask = int(fan.underlay.hostmask)
     steps = [
         step(0xBF, 6, 1),  # r6 = frame
@@ -88,13 +97,13 @@ def _program(fan: Fan, own: int) -> bytes:
 
 
 def _swap(number: int) -> int:
-    """A number of 16 bits as it lies in a frame."""
+    """Byte-swap a 16-bit number into network order."""
     return int.from_bytes(number.to_bytes(2, "big"), "little")
 
 
 def _load(program: bytes) -> int:
-    """The descriptor of a program that the kernel has taken. DriverError."""
+    """Load a tc classifier program and return its descriptor, or raise `DriverError`."""
     try:
         return load(_CLASSIFIER, program)
     except OSError as error:
-        raise DriverError(f"The kernel takes no program for a fan: {error.strerror or error}") from None
+        raise DriverError(f"Failed to load the BPF program for a fan network: {error.strerror or error}") from None

@@ -1,7 +1,4 @@
-"""The network below a fan, as this host is in it.
-
-Owns finding it and this host's address there; refuses to know what a fan makes of them (`fan.py` does). Its functions
-block for some milliseconds."""
+"""Detect a fan's underlay subnet and this host's address in it. The functions block briefly."""
 
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Any
@@ -14,7 +11,11 @@ _IPV4, _GLOBAL = 2, 0
 
 
 def find() -> str:
-    """The subnet of the interface with the default route. DriverError with LXD's words."""
+    """Return the IPv4 subnet of the interface that has the default route.
+
+    Raises:
+        DriverError: There is no default route, or its interface does not have exactly one subnet.
+    """
     with IPRoute() as kernel:
         above = [route.get_attr("RTA_OIF") for route in kernel.get_default_routes(family=_IPV4)]
         if not above:
@@ -28,7 +29,11 @@ def find() -> str:
 
 
 def place(underlay: IPv4Network) -> tuple[IPv4Address, int]:
-    """The address of this host in an underlay, and the MTU there. DriverError with LXD's words."""
+    """Return this host's address in an underlay subnet and the MTU of its interface.
+
+    Raises:
+        DriverError: The host has no address in the subnet.
+    """
     with IPRoute() as kernel:
         for entry in kernel.get_addr(family=_IPV4):
             address = _address(entry).ip

@@ -1,3 +1,4 @@
-"""Containers on LXC: their configuration, start and stop, commands in them, their state and their files.
+"""The LXC driver: configure, start and stop containers, run commands in them, and access their state and files.
 
-The daemon never imports `lxc`: its calls hold the GIL and can hang, so a process of its own makes them."""
+The daemon never imports `lxc`, whose calls hold the GIL and can hang. A separate fork server makes those calls.
+"""

@@ -1,8 +1,9 @@
-"""Where links among a container's files may not lead CRIU when it makes the processes again: to files of the host.
+"""Prevent symlinks in a container's files from leading CRIU to host files during a restore.
 
-CRIU finds a part of the container's own files by its path on this host, and follows links. Whoever was handed a
-directory by one of the processes can put a link there, also while they are stored. So what it has mounted is looked at
-when nothing runs yet, and where it makes files and removes them it follows none. Refuses to mount anything."""
+CRIU resolves container paths on the host and follows symlinks. Anyone who holds a descriptor of a container directory
+can plant one, even while the container is checkpointed. So the restored mounts are verified before any process runs,
+and symlinks are disabled where CRIU creates and deletes files.
+"""
 
 import ctypes
 import os
@@ -18,24 +19,37 @@ _CLONE_NEWNS = 0x20000
 
 
 def follow_no_links(init: int) -> None:
-    """Has CRIU follow no links where it makes files that were removed but are open, and removes them at the end: all is
-    mounted there once more, below the host's own root. `init`: the pid of the container's, which is there until it has
-    its own mounts. This process stays there. OSError."""
+    """Set `nosymfollow` on the mounts where CRIU recreates and later unlinks deleted-but-open files.
+
+    These are the mounts in init's temporary mount namespace, under the host's root. The calling process stays in that
+    namespace.
+
+    Args:
+        init: PID of the container's init, which does not have its own mounts yet.
+
+    Raises:
+        OSError: The namespace could not be entered or changed.
+    """
     namespace = os.open(f"/proc/{init}/ns/mnt", os.O_RDONLY)
     if ctypes.CDLL(None, use_errno=True).setns(namespace, _CLONE_NEWNS):
-        raise OSError(ctypes.get_errno(), f"the mounts of process {init} cannot be reached")
+        raise OSError(ctypes.get_errno(), f"cannot enter the mount namespace of process {init}")
     detached.follow_no_links(os.open("/", os.O_PATH), recursive=True)
 
 
 def check(criu: int, init: int) -> None:
-    """SystemExit with words for people when a container has what it was not given. `criu`: the pid of the CRIU that
-    restores it, whose options say that."""
+    """Exit with an error message if a restored container has a host mount that it was not given.
+
+    Args:
+        criu: PID of the restoring CRIU, whose options list the allowed mounts.
+        init: PID of the container's init.
+    """
     root, host = next(table(init)), {one.device for one in table()}
     given = set[tuple[str, str]]()
     for path in (word.partition(":")[2] for word in _options(criu, "--ext-mount-map") if ":" in word):
-        with suppress(OSError):  # What is gone, such as lxcfs, was not mounted.
+        with suppress(OSError):  # A missing source, such as lxcfs, was not mounted.
             given.add(_shown(path))
-    groups = [f"/{name.lstrip('/')}" for name in _options(criu, "--cgroup-root")]  # liblxc has no slash in version 2.
+    # liblxc omits the leading slash with cgroup v2.
+    groups = [f"/{name.lstrip('/')}" for name in _options(criu, "--cgroup-root")]
 
     def is_own(one: Mounted) -> bool:
         tops = [root.root, *groups] if one.device == root.device else groups
@@ -44,19 +58,19 @@ def check(criu: int, init: int) -> None:
     for one in (one for process in _family(init) for one in table(process)):
         if not is_own(one) and (one.device, one.root) not in given:
             raise SystemExit(
-                f"Error: {one.point} in the container would show {one.root} of the host, as a link among its files "
-                "leads there: start it without its state (--stateless)"
+                f"Error: a symlink in the container's files would expose the host's {one.root} at {one.point} "
+                "in the container. Start it without its checkpoint (--stateless)"
             )
 
 
 def _options(process: int, name: str) -> Iterator[str]:
-    """What follows an option among the words with which a process was started."""
+    """Yield the values of an option in a process's command line."""
     words = os.fsdecode(Path(f"/proc/{process}/cmdline").read_bytes()).split("\0")
     return (value for option, value in pairwise(words) if option == name)
 
 
 def _shown(path: str) -> tuple[str, str]:
-    """The file system on which a path lies, and where in it."""
+    """Return the device number of the file system that contains a path, and the path within that file system."""
     opened = os.open(path, os.O_PATH)
     try:
         lines = Path(f"/proc/self/fdinfo/{opened}").read_text().splitlines()
@@ -69,7 +83,7 @@ def _shown(path: str) -> tuple[str, str]:
 
 
 def _family(process: int) -> Iterator[int]:
-    """A process, and all that come from it."""
+    """Yield the PID of a process and those of all its descendants."""
     yield process
     for children in Path(f"/proc/{process}/task").glob("*/children"):
         for child in children.read_text().split():

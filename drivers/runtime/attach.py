@@ -1,6 +1,4 @@
-"""Runs commands in running containers.
-
-Owns a command's pid, its signals and its exit status; refuses to move its input and output (who runs it does)."""
+"""Start commands in running containers, send them signals and collect their exit status."""
 
 import contextlib
 import os
@@ -16,13 +14,13 @@ from lxdnode.drivers.runtime.process import Process
 from lxdnode.drivers.runtime.spawning import Channel, Spawner
 
 _LEAF = ".lxc"
-"""Where liblxc puts commands in version 2: a group that passes its controllers on takes no processes itself."""
+"""The cgroup v2 leaf for attached commands. A cgroup that delegates controllers cannot contain processes."""
 UNKNOWN = -1
-"""The status of a command whose end nobody saw."""
+"""Exit status of a command whose exit was not observed."""
 
 
 class Command:
-    """A command that runs in a container. Close it after its end: it holds descriptors, not the command."""
+    """A command running in a container. Closing it releases its descriptors but does not kill it."""
 
     def __init__(self, channel: Channel, pid: int, pidfd: int) -> None:
         self._channel = channel
@@ -30,8 +28,11 @@ class Command:
         self._pidfd = pidfd
 
     async def wait(self) -> int:
-        """Its exit status as a shell gives it: 128 + N when signal N ended it, 127 not found, 126 not executable,
-        -1 when its end was not seen."""
+        """Wait for the command and return its exit status as a shell would.
+
+        That is 128 + N for signal N, 127 if not found and 126 if not executable. Returns -1 if the exit was not
+        observed.
+        """
         try:
             status = int(await self._channel.receive())
         except DriverError:
@@ -40,13 +41,13 @@ class Command:
         return code if code >= 0 else 128 - code
 
     def signal(self, number: int) -> None:
-        """Sends a signal; nothing when it has ended, or for a number that no signal has."""
+        """Send a signal to the command. Does nothing if it has exited or the signal number is invalid."""
         if number in signal.valid_signals():
             with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(self._pidfd, number)
 
     def close(self) -> None:
-        """Lets go of the command."""
+        """Release the command's descriptors without killing it."""
         self._channel.close()
         os.close(self._pidfd)
 
@@ -74,17 +75,27 @@ async def attach(
     user: int = 0,
     group: int = 0,
 ) -> Command:
-    """Starts `command` in the container `name` (below the LXC path `directory`), in the namespaces of its `init` and
-    its control `groups`, with exactly that environment, and `streams` as its standard input, output and error. `user`
-    and `group` are ids inside. Its resource limits are those of the file `configuration`, which the container was
-    started with.
+    """Start a command in a running container.
 
-    Streams that are one terminal become the command's controlling one. DriverError when it cannot be started; a
-    command that does not exist ends with 127."""
-    if not init.alive:  # Its number, and the socket by which liblxc finds it, may be anybody's by now.
-        raise DriverError(f"No command can be started in {name}: it has stopped")
-    if not groups.name:  # The command would stay in those of the host.
-        raise DriverError(f"No command can be started in {name}: its control groups are not known")
+    If the streams are one terminal, it becomes the controlling terminal. A command that does not exist exits with 127.
+
+    Args:
+        directory: LXC path that contains the container `name`.
+        streams: Descriptors for stdin, stdout and stderr.
+        init: The container's init, whose namespaces are joined.
+        groups: The cgroups to join.
+        configuration: LXC configuration file that the container was started with. It sets the resource limits.
+        environment: The command's complete environment.
+        user: UID inside the container.
+        group: GID inside the container.
+
+    Raises:
+        DriverError: The command could not be started.
+    """
+    if not init.alive:  # Its PID and liblxc's command socket may have been reused.
+        raise DriverError(f"Cannot run a command in {name}: the container has stopped")
+    if not groups.name:  # The command would stay in the host's cgroups.
+        raise DriverError(f"Cannot run a command in {name}: the container's cgroups are unknown")
     try:
         channel, pid = await spawner.open(
             "attach",
@@ -103,13 +114,13 @@ async def attach(
             group=group,
         )
     except DriverError as error:
-        raise DriverError(f"No command can be started in {name}: {_explain(groups) or error}") from None
+        raise DriverError(f"Cannot run a command in {name}: {_explain(groups) or error}") from None
     return Command(channel, int(pid), channel.take_descriptor())
 
 
 def _explain(groups: Groups) -> str:
-    """The reason for which liblxc has no words: a container that has as many processes as it may."""
+    """Return an explanation if the container has reached its process limit, which liblxc does not report, or else ""."""
     now, most = groups.read("pids", "pids.current") or "", groups.read("pids", "pids.max") or ""
     if not (now.isdigit() and most.isdigit() and int(now) >= int(most)):
         return ""
-    return f"it has as many processes as limits.processes allows ({most}). Raise that, or end some"
+    return f"the container has reached limits.processes ({most}). Raise the limit or stop some processes"

@@ -1,7 +1,4 @@
-"""The state of a container's processes on the disk: written by CRIU, and made processes again.
-
-Owns the moment in which all processes stand still, and CRIU's words; refuses to
-know where a state is kept and what it is for."""
+"""Checkpoint a container's processes to disk with CRIU, and restore them."""
 
 import os
 import shlex
@@ -28,7 +25,7 @@ from lxdnode.drivers.runtime.process import words as arguments_of
 from lxdnode.drivers.runtime.spawning import Spawner
 
 _WORDS = 20
-"""Most lines of a log in an error."""
+"""Maximum log lines to include in an error message."""
 _MARKS = ("Error", "Warn", "ERROR")
 _SCRIPT = """\
 #!{python} -IS
@@ -38,12 +35,12 @@ if os.environ.get("CRTOOLS_SCRIPT_ACTION") == "post-dump":
         spawner.connect({socket!r})
         sys.exit(not spawner.recv(1))
 """
-"""What CRIU runs when all is written and nothing runs yet: it takes the other end's word, whose silence is a no."""
+"""CRIU action script that blocks after the dump until the fork server confirms. EOF aborts the dump."""
 
 _SCRIPT_NAME, _PID = "restore-script", "restore-pid"
 _OTHER_IDS = (
-    "The processes were stored with other user ids ({}) than the container has now ({}): give it those back "
-    "(security.idmap.*, security.privileged), or start it without its state (--stateless)"
+    "The checkpoint was taken with a different ID map ({}) than the container has now ({}). Restore the "
+    "previous map (security.idmap.*, security.privileged), or start it without its checkpoint (--stateless)"
 )
 _STEPS = """\
 #!/bin/sh -e
@@ -54,9 +51,9 @@ post-restore) exec {look} $PPID "$CRTOOLS_INIT_PID" 2>> "$CRTOOLS_IMAGE_DIR/rest
 *-resume) {resume} ;;
 esac
 """
-"""What runs before CRIU (criu.py), whose own word for the step is missing then; what CRIU runs when all is mounted, and
-when all is there; and what it runs before the processes go on, and after: between the two it thaws groups of version
-1."""
+"""Restore action script. The empty action is run by the wrapper before CRIU starts. The others run after the mounts are
+set up, after everything is restored, and before and after resuming, between which CRIU thaws v1 cgroups.
+"""
 
 _RESTRICT = """\
 import sys
@@ -76,12 +73,12 @@ check(int(sys.argv[2]), int(sys.argv[3]))"""
 
 
 def is_installed() -> bool:
-    """Whether this host has CRIU."""
+    """Return whether CRIU is installed on this host."""
     return shutil.which("criu") is not None
 
 
 async def can_track_memory() -> bool:
-    """Whether the kernel tells CRIU which memory a process has changed."""
+    """Return whether the kernel supports the dirty memory tracking that CRIU needs for pre-copy."""
     try:
         await run("criu", "check", "--feature", "mem_dirty_track")
     except DriverError:
@@ -91,11 +88,19 @@ async def can_track_memory() -> bool:
 
 @asynccontextmanager
 async def dumped(spawner: Spawner, subject: Subject, state: Path, folder: Path, *, stop: bool) -> AsyncIterator[None]:
-    """Writes the state of the processes of a container into `state`, where nothing lies but what was written of the
-    memory before. Within the block they stand still, and their files are those that the state goes with.
+    """Checkpoint a container, and keep its processes frozen during the `async with` block.
 
-    After it they end (`stop`) or run on. They run on as well when the block fails, when this daemon ends, and when CRIU
-    cannot write their state: DriverError with its words. `folder` takes what the work needs meanwhile."""
+    Inside the block, the container's files are consistent with the checkpoint. The processes always resume if the block
+    or the dump fails, or if the daemon exits.
+
+    Args:
+        state: Directory for the checkpoint. It must contain nothing but earlier pre-dumps.
+        folder: Directory for temporary files.
+        stop: Kill the processes after the block instead of resuming them.
+
+    Raises:
+        DriverError: CRIU failed.
+    """
     script, hook = folder / "dump-script", folder / "dump-socket"
     hook.unlink(missing_ok=True)
     script.write_text(_SCRIPT.format(python=sys.executable, socket=str(hook)))
@@ -107,7 +112,7 @@ async def dumped(spawner: Spawner, subject: Subject, state: Path, folder: Path, 
         async with _in_words_of(state / "dump.log"):
             channel, _ = await spawner.open("dump", reading, arguments=arguments, socket=str(hook))
         try:
-            await trio.to_thread.run_sync(outside.alike, state)  # Else it would be refused when they are to go on.
+            await trio.to_thread.run_sync(outside.alike, state)  # Fail now rather than at restore time.
             yield
             os.write(writing, b"y")
             async with _in_words_of(state / "dump.log"):
@@ -123,7 +128,7 @@ async def dumped(spawner: Spawner, subject: Subject, state: Path, folder: Path, 
 
 @asynccontextmanager
 async def _in_words_of(*logs: Path) -> AsyncIterator[None]:
-    """Says why something has failed as the first of some logs does that tells."""
+    """Replace a `DriverError`'s message with the error lines of the first log file that has any."""
     try:
         yield
     except DriverError as error:
@@ -131,8 +136,12 @@ async def _in_words_of(*logs: Path) -> AsyncIterator[None]:
 
 
 class Kept(NamedTuple):
-    """A state to go on from. `ends`: the end inside of each veth pair that waits on the host, by its name inside.
-    `held`: the processes are frozen before the first of them runs, and stay so."""
+    """A checkpoint to restore.
+
+    Attributes:
+        ends: Maps each NIC's name in the container to its veth end that is waiting on the host.
+        held: Leave the processes frozen, without letting any of them run.
+    """
 
     folder: Path
     ends: Mapping[str, str]
@@ -142,7 +151,11 @@ class Kept(NamedTuple):
 async def restore(
     spawner: Spawner, directory: Path, configuration: Configuration, file: Path, kept: Kept, layout: Layout
 ) -> str:
-    """Makes the processes of a container again; returns the pid of init. DriverError with CRIU's words."""
+    """Restore a container's processes from a checkpoint and return init's PID.
+
+    Raises:
+        DriverError: The checkpoint is invalid or incompatible, or CRIU failed.
+    """
     state = kept.folder
     await trio.to_thread.run_sync(require_plain, state)
     if differ := await trio.to_thread.run_sync(other_ids, state, configuration.idmap):
@@ -161,22 +174,25 @@ async def restore(
 
 
 def give_up(folder: Path) -> bool:
-    """Ends the return of a container's processes, whose `restore` fails then; False when there is none. It waits for
-    ever at a file of theirs that has become a pipe. `folder`: that of the container's log.
+    """Abort a running restore, which then fails, and return whether there was one.
 
-    CRIU takes back what it has made when their init ends. When it is killed itself, they stay for ever: only one that
-    has no init yet is."""
+    A restore hangs forever if one of the open files was replaced by a FIFO. The restored init is killed so that CRIU
+    cleans up. Killing CRIU would leak the processes, so that is done only if there is no init yet.
+
+    Args:
+        folder: The container's log directory.
+    """
     try:
         criu = Process.open(int((folder / _PID).read_text()))
         if criu is None or os.fsencode(folder / _SCRIPT_NAME) not in arguments_of(criu.pid, "cmdline"):
-            return False  # Another process has the number by now.
+            return False  # The PID has been reused.
         return (_traced(criu.pid) or criu).signal(signal.SIGKILL)
-    except (OSError, ValueError):  # There is none, or it has just begun.
+    except (OSError, ValueError):  # No restore is running, or it has only just begun.
         return False
 
 
 def _traced(criu: int) -> Process | None:
-    """The init that CRIU has begun to make, which is no child of its own."""
+    """Return the init process that CRIU is restoring, or None. CRIU traces it but is not its parent."""
     for children in Path(f"/proc/{parent(criu)}/task").glob("*/children"):
         for child in map(int, children.read_text().split()):
             found = Process.open(child)
@@ -186,7 +202,7 @@ def _traced(criu: int) -> Process | None:
 
 
 def _write_script(folder: Path, configuration: Configuration, layout: Layout, held: bool) -> str:
-    """`held`: see `Kept`."""
+    """Write the restore action script and return its path. With `held`, the script leaves the processes frozen."""
     group, rules, hold = group_names(configuration.group)[0], list[str](), ":"
     if has_device_rules(layout):
         rules += _restricting(layout, group, device_rules(configuration))
@@ -201,8 +217,11 @@ def _write_script(folder: Path, configuration: Configuration, layout: Layout, he
 
 
 def _restricting(layout: Layout, group: str, rules: Iterable[str]) -> Iterator[str]:
-    """Makes the rules for devices, which liblxc does at a start alone. Before CRIU makes the groups that the container
-    has in its own: version 1 takes no rules as a whole then, and CRIU goes on when what it runs last has failed."""
+    """Yield shell commands that apply the device cgroup rules, which liblxc does only on a normal start.
+
+    They must run before CRIU recreates child cgroups: cgroup v1 then no longer allows resetting the rules, and CRIU
+    ignores a failure of its last script.
+    """
     if layout.version("devices") == 1:
         devices = layout.hierarchies["devices"] / group
         yield _writing("a", devices / "devices.deny")
@@ -212,7 +231,7 @@ def _restricting(layout: Layout, group: str, rules: Iterable[str]) -> Iterator[s
 
 
 def _python(program: str, *words: str) -> str:
-    """Runs a few lines that find our package by their first word."""
+    """Return a shell command that runs a Python snippet with this package's import path as its first argument."""
     return shlex.join([sys.executable, "-I", "-S", "-c", program, str(Path(__file__).parents[3]), *words])
 
 
@@ -221,34 +240,41 @@ def _writing(text: str, file: Path) -> str:
 
 
 def require_plain(state: Path) -> None:
-    """DriverError unless a state is a directory of plain files. It may have come with a stranger's snapshot or backup,
-    and its files are given away, read and written as root: a link would lead that out of the volume."""
+    """Raise `DriverError` unless a checkpoint directory contains only regular files.
+
+    It may come from an untrusted snapshot or backup. Root reads, writes and chowns its files, so a symlink could escape
+    the volume.
+    """
     for folder in folders(state):
         entries = [] if folder.is_symlink() or not folder.is_dir() else list(folder.iterdir())
         odd = [path.name for path in entries if path.is_symlink() or not (path.is_file() or path.name == PARENT)]
         if odd or not entries:
             name = ", ".join(odd) or folder.name
-            raise DriverError(f"the kept state of the processes is none: {name} is no plain file")
+            raise DriverError(f"Invalid checkpoint: {name} is not a regular file")
 
 
 def other_ids(state: Path, idmap: IdMap) -> tuple[str, str] | None:
-    """The id maps of the processes in a state and of the container that is to have them, for people; None when they are
-    the same. The processes know the ids that they have on the host. DriverError."""
+    """Return descriptions of a checkpoint's ID map and of `idmap` if they differ, or else None.
+
+    The maps must match because the checkpoint refers to host IDs.
+
+    Raises:
+        DriverError: The checkpoint cannot be read.
+    """
     there, here = criu_images.user_ids(state), {line for entry in idmap for line in entry.lxc()}
     first, second = (", ".join(sorted(lines)) or "the host's own" for lines in (there, here))
     return None if there == here else (first, second)
 
 
 def folders(state: Path) -> Iterator[Path]:
-    """The directories of a state: its own, and those with what was written of the memory before."""
+    """Yield a checkpoint's directory and those of its earlier pre-dumps."""
     yield state
     while (state := state / PARENT).exists():
         yield state
 
 
 def words(*logs: Path) -> str:
-    """The lines that tell what went wrong, of CRIU's log, or else of liblxc's. They may be as long as a container with
-    many processes likes."""
+    """Return the last error lines of the first log file that has any. Logs are streamed because they can be huge."""
     for file in filter(Path.exists, logs):
         with open(file, errors="replace") as lines:
             if found := deque((line for line in lines if any(mark in line for mark in _MARKS)), _WORDS):

@@ -1,7 +1,7 @@
-"""Writes the LXC configuration of a container from plain values.
+"""Generate a container's LXC configuration file from already resolved values.
 
-Owns every `lxc.*` word and the traps of liblxc 5 (group names, limits by the host's layout, the stop hook);
-refuses to know profiles, keys and devices: who starts a container has worked them out."""
+The workarounds for liblxc 5 are here too: explicit cgroup names, limits by cgroup version, and the stop hook.
+"""
 
 import os
 import shlex
@@ -26,34 +26,37 @@ HOST_MOUNTS = (
     "/sys/kernel/debug",
     "/sys/kernel/security",
 )
-"""Mounted into every container when the host has them (spec/config-keys.md 3, "Always mounted")."""
+"""Host paths that are mounted into every container if they exist, as in LXD."""
 _CONNECTIONS = "/sys/fs/fuse/connections"
-"""Whoever has mounted a file system by FUSE may end it there, and containers share their ids: each could end those of
-the others. So it gets an empty place, as systemd wants something mounted."""
+"""The owner of a FUSE mount can abort it here, and containers share UIDs, so they could abort each other's mounts. An
+empty tmpfs is mounted instead, because systemd expects a mount.
+"""
 _PRIVILEGED_DROPS = "sys_time sys_module sys_rawio"
 _POLICY_DROPS = "mac_admin mac_override"
-"""Dropped as well unless AppArmor gives the container a policy of its own."""
+"""Capabilities that are also dropped unless the container has its own AppArmor namespace."""
 _DEVICES = (
     "c *:* m",
     "b *:* m",
     *(f"c {numbers} rwm" for numbers in ("1:3", "1:5", "1:7", "1:8", "1:9", "5:0", "5:1", "5:2", "136:*", "10:229")),
     "c 10:200 rwm",
 )
-"""Any node may be made; null, zero, full, random, urandom, tty, console, ptmx, pts, fuse and tun may be used. Without
-these rules a node that an image brings would be the host's device for whoever the node's mode lets in."""
+"""Default device cgroup rules: allow any mknod, and access to null, zero, full, random, urandom, tty, console, ptmx,
+pts, fuse and tun. Without them, a node shipped in an image would give access to that host device.
+"""
 
 _GATE = '3<>{guarded} 4<{guarded} 3<&-; echo "$LXC_PID" 1<>{made} && read -r port <&4 && test "$port" = {port} #'
-"""What LXC runs when it has made a veth pair, before anything of the container runs: says init's pid in one pipe, and
-fails unless the other brings the name of the host's end (devices/gate.py). Each is opened for both ways first, so that
-nothing waits for a daemon that has gone. LXC puts `exec` before it and words of its own behind: it takes one shell."""
+"""Start barrier that LXC runs after creating a veth pair, before any container code. It writes init's PID to one FIFO
+and fails unless the other returns the name of the host end. Both are first opened read-write, so that nothing blocks if
+the daemon is gone. LXC prepends `exec` and appends arguments, so only one shell is needed.
+"""
 
 LENT = "lent"
-"""The kind of the files beside `stopped` that note an interface of the host."""
+"""File name prefix of the state files of physical NICs, which are stored next to `stopped`."""
 _RETURN_HOOK = (
     f'for note in "$0"/{LENT}.*; do test -e "$note" && '
     'exec env PYTHONPATH="$2" "$1" -P -m lxdnode.drivers.devices.lending "$0" "$LXC_NET_NS"; done; true'
 )
-"""Takes such interfaces back while liblxc still holds the network of a container that has ended, or has not started."""
+"""Stop hook that returns physical NICs to the host while liblxc still holds the network namespace."""
 
 _STOP_HOOK = (
     'read -r init rest < "/proc/$PPID/task/$PPID/children"; read -r stat < "/proc/$init/stat"; '
@@ -68,16 +71,16 @@ After a CRIU restore, liblxc always reports a stop, but it has not reaped init y
 """
 
 _ENDS = "\n\r\0"
-"""What ends a line of the configuration for liblxc, and the last one all of it."""
+"""Characters that end a configuration line for liblxc. NUL ends the entire file."""
 
 _MOST_GROUPS = 4096
-"""How many control groups a container may make: the kernel has 65,535 for the host. Version 1 has no such limit."""
+"""Maximum cgroups per container, out of the host's 65,535. cgroup v1 has no such setting."""
 PAYLOAD = "lxd-node.payload."
-"""How the names of the containers' control groups begin."""
+"""Name prefix of containers' cgroups."""
 
 
 class Own(msgspec.Struct, frozen=True):
-    """An interface of the host as it was before a container got it."""
+    """Original settings of a physical NIC, saved before it is passed to a container."""
 
     hwaddr: str
     mtu: int
@@ -85,12 +88,22 @@ class Own(msgspec.Struct, frozen=True):
 
 
 class Nic(msgspec.Struct, frozen=True, tag_field="part"):
-    """An interface `name` of the container. veth: a pair, whose end `host_name` outside is joined to the bridge `link`
-    unless that is "". macvlan: on top of the host's `link`. phys: the host's `link` itself, by its `token`
-    (lending.py) or else its `identity` (returned.py), and as it was `before`. `on_switch`: `link` is a bridge of Open
-    vSwitch, of which LXC is not told. `vlan`: the one of the bridge in which it is, 0 for none. `filtered`: it may send
-    under its own address alone. `names`: the further ones that the host's `link` had, None where a former release has
-    not noted them. `number`: the one that it had there, or 0. `settings`: what else it had (`netlink.settings`)."""
+    """A network interface of a container.
+
+    Attributes:
+        name: Interface name in the container.
+        host_name: Name of the veth pair's host end.
+        link: For veth, the bridge to attach to, or "". For macvlan, the parent. For phys, the host interface itself.
+        identity: Fingerprint that identifies a physical NIC without a token.
+        before: Original settings of a physical NIC.
+        on_switch: Whether `link` is an Open vSwitch bridge, which LXC is not told about.
+        vlan: VLAN tag on the bridge, or 0.
+        filtered: Whether the NIC may only send from its own address.
+        names: Original alternative names of a physical NIC, or None if an earlier release did not record them.
+        number: Original interface index of a physical NIC, or 0.
+        token: Tamper-proof identifier of a physical NIC.
+        settings: Further original settings, as returned by `netlink.settings`.
+    """
 
     name: str
     host_name: str
@@ -110,15 +123,24 @@ class Nic(msgspec.Struct, frozen=True, tag_field="part"):
 
     @property
     def starts_as_pair(self) -> bool:
-        """Whether LXC makes a veth pair for it. In the place of an interface of the host it would bring back whatever
-        has that one's number at the end: so it never learns of it, and `gate.py` exchanges the two."""
+        """Whether LXC creates a veth pair for this NIC.
+
+        A physical NIC also starts as a placeholder pair, which the daemon replaces. Otherwise LXC would move back
+        whichever interface has the NIC's index when the container stops.
+        """
         return self.type == "veth" or bool(self.token)
 
 
 class Mount(msgspec.Struct, frozen=True, tag_field="part"):
-    """A mount of a host path; `path` is the container's; `options` such as `("bind", "ro")`. `owns_target`: the mount
-    point goes with it. One that is `optional` makes none, and may fail. `locked`: a start mounts it
-    read-only so that root inside cannot undo it, as is done with all that is plugged."""
+    """A mount of a host path into a container.
+
+    Attributes:
+        path: Mount point in the container.
+        options: Mount options such as `("bind", "ro")`. With `optional`, no mount point is created and failure is
+            ignored.
+        owns_target: Whether the mount point is deleted on unmount.
+        locked: Whether a start mounts it read-only in a way that container root cannot undo, like hotplugged mounts.
+    """
 
     source: Path
     path: str
@@ -128,8 +150,12 @@ class Mount(msgspec.Struct, frozen=True, tag_field="part"):
 
 
 class Access(msgspec.Struct, frozen=True, tag_field="part"):
-    """A rule of the control group for devices, such as `c 1:5 rwm`. `source`: a node of the host that comes and goes,
-    for which alone the rule holds. `inode`: of that node, since another device may get its name and its numbers."""
+    """A device cgroup rule such as `c 1:5 rwm`.
+
+    Attributes:
+        source: The hotplugged host node that the rule is tied to, if any.
+        inode: Inode of that node, since another device may reuse its name and numbers.
+    """
 
     rule: str
     source: str = ""
@@ -137,23 +163,25 @@ class Access(msgspec.Struct, frozen=True, tag_field="part"):
 
 
 Part = Nic | Mount | Access
-"""What a device is to a container that starts or runs."""
+"""One element that a device contributes to a container's LXC configuration."""
 
 
 def has_device_rules(layout: Layout) -> bool:
-    """Whether containers of this host get rules for devices. A daemon in a user namespace may set none: it and its
-    containers are under those of the container in which it runs."""
+    """Return whether device cgroup rules can be set on this host.
+
+    A daemon in a user namespace cannot set any. Its containers inherit the rules of the enclosing container.
+    """
     has_controller = not layout.hierarchies or layout.version("devices") is not None
     return has_controller and not of_process(os.getpid())
 
 
 def device_rules(configuration: "Configuration") -> Iterable[str]:
-    """What a container may do with device nodes."""
+    """Return all device cgroup rules of a container: the defaults and those of its devices."""
     return (*_DEVICES, *(part.rule for part in configuration.parts if isinstance(part, Access)))
 
 
 def is_for_all(rule: str) -> bool:
-    """Whether every container may use the node of a rule such as `c 1:5 rwm`, also without a device of its own."""
+    """Return whether a device cgroup rule such as `c 1:5 rwm` is already covered by every container's defaults."""
     kind, numbers, _ = rule.split()
     every = f"{kind} {numbers.partition(':')[0]}:* rwm"
     return f"{kind} {numbers} rwm" in _DEVICES or every in _DEVICES
@@ -161,12 +189,20 @@ def is_for_all(rule: str) -> bool:
 
 @dataclass(frozen=True)
 class Configuration:
-    """All that a start needs. An empty `idmap` is a privileged container.
+    """Everything needed to start a container.
 
-    `idmapped`: the root file system's owners are unshifted on disk and the kernel maps them. `group`: name of the
-    control groups, unique on this host. `lxc_log`, `console`: files that liblxc writes. `stopped`: see `_STOP_HOOK`.
-    `stage`: a directory for stage.py. `mount_hook`: a program that changes the root file system before the start.
-    `apparmor`: the label of its processes, "" where there is no AppArmor; `own_policy`: it may load profiles."""
+    Attributes:
+        group: Base name of the cgroups, unique on this host.
+        lxc_log: Log file of liblxc.
+        console: Console log file.
+        stopped: File in which the post-stop hook records a stop or reboot.
+        stage: Directory for the staging mount.
+        idmap: ID map. Empty for a privileged container.
+        idmapped: Whether the root file system is unshifted on disk and uses an ID-mapped mount.
+        apparmor: AppArmor label, or "" without AppArmor.
+        own_policy: Whether the container may load its own AppArmor profiles.
+        mount_hook: Program that modifies the root file system before the start.
+    """
 
     name: str
     rootfs: Path
@@ -193,12 +229,16 @@ class Configuration:
 
     @property
     def gate(self) -> tuple[Path, Path]:
-        """The two pipes of `_GATE`."""
+        """Paths of the start barrier's two FIFOs: to the daemon and from the daemon."""
         return self.stopped.with_name("made"), self.stopped.with_name("guarded")
 
 
 def render(configuration: Configuration, layout: Layout) -> str:
-    """The text of the configuration file. DriverError for a line break in a value."""
+    """Return the text of a container's LXC configuration file.
+
+    Raises:
+        DriverError: A value contains a line break.
+    """
     lines = [
         *_base(configuration),
         *([f"lxc.hook.mount = {configuration.mount_hook}"] if configuration.mount_hook else []),
@@ -213,7 +253,7 @@ def render(configuration: Configuration, layout: Layout) -> str:
     ]
     for line in lines:
         if any(end in line for end in _ENDS):
-            raise DriverError(f"LXC takes no line break in a value: {line!r}")
+            raise DriverError(f"LXC configuration values cannot contain line breaks: {line!r}")
     return "\n".join([*lines, *configuration.raw.splitlines()]) + "\n"
 
 
@@ -227,12 +267,12 @@ def _base(configuration: Configuration) -> Iterable[str]:
     yield "lxc.tty.max = 0"
     yield "lxc.pty.max = 1024"
     yield f"lxc.console.logfile = {configuration.console}"
-    # The log itself is the ring: two files of 128 KiB that turn over. liblxc's own buffer goes with the container, and
-    # the binding cannot read it.
+    # Use two rotating 128 KiB log files as the ring buffer. liblxc's own buffer is lost on stop, and the Python binding
+    # cannot read it.
     yield "lxc.console.size = auto"
     yield "lxc.console.rotate = 1"
-    # Exact names, so that leftovers can be removed before a start; with a common prefix liblxc leaves a group
-    # `lxc.pivot` at each stop, and counts up (NAME-1) after an aborted one.
+    # Use exact names, so that leftovers can be removed before a start. With a common prefix, liblxc leaks `lxc.pivot`
+    # at each stop and adds a suffix (NAME-1) after an aborted start.
     yield f"lxc.cgroup.dir.container = {container}"
     yield f"lxc.cgroup.dir.monitor = {monitor}"
     yield f"lxc.cgroup.dir.monitor.pivot = {pivot}"
@@ -243,7 +283,7 @@ def _base(configuration: Configuration) -> Iterable[str]:
 
 
 def group_names(group: str) -> tuple[str, str, str]:
-    """The control groups of a container, of its monitor and for the monitor's end; none may exist at its start."""
+    """Return the names of a container's payload, monitor and pivot cgroups. None may exist before a start."""
     return (PAYLOAD + group, f"lxd-node.monitor.{group}", f"lxd-node.pivot.{group}")
 
 
@@ -280,11 +320,12 @@ def _security(configuration: Configuration, layout: Layout) -> Iterable[str]:
         yield "lxc.mount.entry = sys dev/.lxc/sys sysfs create=dir,optional 0 0"
     if configuration.seccomp:
         yield f"lxc.seccomp.profile = {configuration.seccomp}"
-        yield "lxc.seccomp.allow_nesting = 1"  # Else it gets no filter when the daemon has one, as in a container.
+        # Otherwise no filter is applied if the daemon itself has one, as in a container.
+        yield "lxc.seccomp.allow_nesting = 1"
 
 
 def _limits(limits: Iterable[Setting], layout: Layout) -> Iterable[str]:
-    """Only what this host's layout knows: keys of the other version are silently ignored by liblxc."""
+    """Yield limits in the form of each controller's cgroup version. liblxc silently ignores the other version's keys."""
     for setting in limits:
         version = layout.version(setting.controller)
         if version:
@@ -325,5 +366,5 @@ def _mounts(mounts: Iterable[Mount]) -> Iterable[str]:
 
 
 def _escape(text: str) -> str:
-    """A path as fstab has it."""
+    """Escape a path for use in an fstab entry."""
     return "".join(f"\\{ord(c):03o}" if c in " \t\n\\" else c for c in text)

@@ -1,6 +1,4 @@
-"""Consoles of running containers: the terminal of init, for one user at a time, and what it has written so far.
-
-Owns the child that keeps a console open and the files that liblxc writes; refuses to move bytes between them."""
+"""Attach to and resize a running container's console, and read its log. Only one client can attach at a time."""
 
 import os
 import re
@@ -20,12 +18,12 @@ from lxdnode.drivers.runtime.process import Process
 from lxdnode.drivers.runtime.spawning import Spawner
 
 LOG_SIZE = 128 * 2**10
-"""Bytes of the console's log that are kept, as LXD's ring buffer keeps."""
+"""Bytes of console log to keep, the same as LXD's ring buffer."""
 
 
 @dataclass(frozen=True)
 class Console:
-    """An open console. `keyboard` takes no more while some tens of kilobytes wait for a reader inside."""
+    """An attached console. Sending to `keyboard` blocks once some tens of kilobytes are unread in the container."""
 
     screen: trio.abc.ReceiveStream
     keyboard: trio.abc.SendStream
@@ -33,9 +31,17 @@ class Console:
 
 @asynccontextmanager
 async def attach(spawner: Spawner, directory: Path, running: Running, container: Hashable) -> AsyncIterator[Console]:
-    """The console of a container, which `container` names as for `reach`. DriverError, also when somebody has it open.
+    """Attach to a container's console.
 
-    Output comes by liblxc's monitor. Input goes past it: it would wait for a reader, and serve nobody meanwhile."""
+    Output is read through the liblxc monitor. Input bypasses the monitor, which would stop serving requests while it
+    waits for a reader.
+
+    Args:
+        container: Key that selects the container's thread limiter.
+
+    Raises:
+        DriverError: The console is unavailable or already in use.
+    """
     channel, _ = await spawner.open("console", path=str(directory), name=running.name)
     with closing(channel):
         async with trio.lowlevel.FdStream(channel.take_descriptor()) as screen:
@@ -44,12 +50,18 @@ async def attach(spawner: Spawner, directory: Path, running: Running, container:
                 async with trio.lowlevel.FdStream(os.dup(master)) as keyboard:
                     yield Console(screen, keyboard)
             finally:
-                await reach.close(container, master)  # The last to close it waits for the container's processes.
+                await reach.close(container, master)  # The last close waits for the container's processes.
 
 
 def _take_master(monitor: Process, proxy: int) -> int:
-    """The monitor's own end of the console, which blocks neither it nor us from now on. `proxy` is the terminal that
-    it has made for us. Of its others the console is the first: `raw.lxc` can ask for more. DriverError."""
+    """Duplicate the monitor's console PTY master and make it non-blocking for both processes.
+
+    The console is the monitor's first PTY other than `proxy`, the one that it created for this session. `raw.lxc` can
+    add more.
+
+    Raises:
+        DriverError: The container is not running or the descriptor cannot be obtained.
+    """
     try:
         ours = _terminal_of(Path(f"/proc/self/fdinfo/{proxy}"))
         masters = {_terminal_of(file): int(file.name) for file in Path(f"/proc/{monitor.pid}/fdinfo").iterdir()}
@@ -58,24 +70,26 @@ def _take_master(monitor: Process, proxy: int) -> int:
             raise DriverError("Container is not running")
         master = monitor.take(masters[min(others)])
     except OSError as error:
-        raise DriverError(f"The console cannot be taken from liblxc's monitor: {error.strerror}") from None
-    os.set_blocking(master, False)  # For good: a session that ends late must not make the next one block the daemon.
+        raise DriverError(f"Failed to get the console from the liblxc monitor: {error.strerror}") from None
+    # Never restored: a session that ends late must not let the next one block the daemon.
+    os.set_blocking(master, False)
     return master
 
 
 def _terminal_of(fdinfo: Path) -> tuple[int, int] | None:
-    """The number of the terminal whose master a descriptor is, and that of its mount; None for any other descriptor."""
-    with suppress(FileNotFoundError):  # It was closed meanwhile.
+    """Return (PTY index, mount ID) if a descriptor is a PTY master, or else None."""
+    with suppress(FileNotFoundError):  # The descriptor was closed in the meantime.
         if found := re.search(rb"^mnt_id:\t(\d+)$.*^tty-index:\t(\d+)$", fdinfo.read_bytes(), re.M | re.S):
             return int(found[2]), int(found[1])
     return None
 
 
 def resize(init: Process, width: int, height: int) -> None:
-    """Sets the size of the console of an `init`, whose foreground process gets a SIGWINCH. Blocks.
+    """Set the size of a container's console, which sends SIGWINCH to its foreground process. Blocks.
 
-    On the container's own end: liblxc stands between that and our `screen`, and passes no size on. Whatever else
-    the container has put there is left alone."""
+    The size is set on /dev/console in the container, because liblxc does not forward it. Nothing is done if that is not
+    a PTY.
+    """
     with suppress(OSError), root_of(init) as root, root.at("/dev/console") as found:
         status = os.fstat(found)
         if not stat.S_ISCHR(status.st_mode) or os.major(status.st_rdev) not in _TERMINALS:
@@ -88,12 +102,15 @@ def resize(init: Process, width: int, height: int) -> None:
 
 
 _TERMINALS = range(136, 144)
-"""The majors of pseudo-terminals."""
+"""Major device numbers of pseudo-terminals."""
 
 
 def read_log(file: Path) -> bytes:
-    """The last `LOG_SIZE` bytes that the console has written: `file`, and the one before it that liblxc has turned
-    over. FileNotFoundError when it never ran."""
+    """Return the last `LOG_SIZE` bytes of the console log, including the rotated file.
+
+    Raises:
+        FileNotFoundError: The container has never run.
+    """
     current = file.read_bytes()
     former = _former(file)
     before = former.read_bytes() if former.exists() else b""
@@ -101,7 +118,11 @@ def read_log(file: Path) -> bytes:
 
 
 def clear_log(file: Path) -> None:
-    """Empties the log; liblxc goes on at its new end. DriverError for what is no regular file."""
+    """Truncate the console log and delete the rotated file. liblxc continues writing at the new end.
+
+    Raises:
+        DriverError: The log is not a regular file.
+    """
     if not stat.S_ISREG(file.lstat().st_mode):
         raise DriverError("The console log is not a regular file")
     _former(file).unlink(missing_ok=True)

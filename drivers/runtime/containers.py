@@ -1,7 +1,8 @@
-"""Containers that run on this host: start them, find them again, stop and freeze them, and see them end.
+"""Start, stop, freeze and wait for LXC containers, and find them again after a daemon restart.
 
-Owns what stands for a running container (its init, its monitor, its control groups); refuses to know why one
-starts and what follows its end (node/containers does). All but the start goes without liblxc."""
+A running container is represented by its init, its liblxc monitor and its cgroups. Stopping, freezing and waiting use
+signals and cgroups directly instead of liblxc.
+"""
 
 import contextlib
 import os
@@ -48,23 +49,28 @@ _KILL_LIMIT, _KILL_PATIENCE = 30.0, 2.0
 _ASK_AGAIN = 2.0
 _FREEZE_LIMIT = 10.0
 _RULE_LIMIT, _RULE_GRACE = 10, 5
-"""Seconds until who sets a rule ends itself, and that we wait longer: it must set none when we have gone on."""
+"""Seconds until the helper that sets a device rule kills itself, and extra seconds that we wait so that it cannot set
+the rule after we gave up.
+"""
 _PACE = 1.0
-"""Seconds between two starts of a container that reboots: its limits do not count what a start takes of the host."""
+"""Minimum seconds between starts of a rebooting container. Its limits do not cover the host's cost of a start."""
 _AT_ONCE = 40
-"""Containers that are taken up at the same time, each in a thread."""
+"""Number of containers to reattach to concurrently, each in a thread."""
 _GROUPS_PAUSE = 0.5
 _FREEZE_PAUSES = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.05)
 _OBEYED = ("config", "partial")
-"""What liblxc opens beside `rootfs` unasked: a configuration, whose hooks it runs as root of the host, and the mark of
-a container that it has half made. Whoever gave the image, backup or stream chose them. One that runs cannot write
-there."""
+"""Files next to `rootfs` that liblxc reads on its own: a configuration, whose hooks run as host root, and its marker of
+incomplete creation. An image, backup or migration could plant them; a running container cannot.
+"""
 
 
 @dataclass(frozen=True)
 class Running:
-    """A container whose init lives. `monitor` is liblxc's process: the container has stopped when *it* has ended
-    (a start between init's end and the monitor's fails). Only a monitor that was killed ends before init."""
+    """A running container.
+
+    It has stopped only once its liblxc `monitor` has exited; a new start before that would fail. The monitor exits
+    before init only if it is killed.
+    """
 
     name: str
     init: Process
@@ -72,21 +78,23 @@ class Running:
     groups: Groups
     stopped: Path
     started: int
-    """The `start_time` of the monitor."""
+    """Start time of the monitor process, in clock ticks since boot."""
     is_hook: bool = False
-    """It had no init when it was found: `init` is what the monitor runs on the host before that, or after its end."""
+    """The container had no init when it was found: `init` is a hook that the monitor runs on the host."""
     is_cut_short: bool = False
-    """Its start has not come to its end: init may still have the host's root."""
+    """The start did not complete, so init may still see the host's root directory."""
 
     async def ended(self) -> Target:
-        """Waits until everything of it has gone, and tells a stop from a reboot from inside."""
+        """Wait until the container has stopped, remove its cgroups, and return whether it stopped or requested a
+        reboot.
+        """
         await self.monitor.wait()
         alone = self.init.alive
-        if alone:  # The monitor died before init: nobody looks after this container any more.
+        if alone:  # The monitor died before init, so the container is unsupervised.
             try:
                 await self.kill()
             except DriverError as error:
-                logger.error("container has not ended cleanly", container=self.name, error=str(error))
+                logger.error("container did not stop cleanly", container=self.name, error=str(error))
                 await self.init.wait()
         await trio.to_thread.run_sync(self.groups.remove, group_names(self.groups.name.removeprefix(PAYLOAD)))
         return "stop" if alone else await self._target()
@@ -100,9 +108,13 @@ class Running:
         return "stop"
 
     async def kill(self) -> None:
-        """Ends it at once, frozen or not. DriverError when it is still there after 30 s, or more on a busy host."""
+        """Kill the container immediately, even if it is frozen.
+
+        Raises:
+            DriverError: It is still running after 30 seconds, or longer on a busy host.
+        """
         self.init.signal(signal.SIGKILL)
-        if self.groups.frozen:  # A frozen process does not die before it is thawed; it dies, and does not run.
+        if self.groups.frozen:  # A frozen process must be thawed to die. It does not run again.
             with contextlib.suppress(DriverError):  # It may have died already.
                 await self._ask_to_freeze(False)
         limit = scaled_timeout(_KILL_LIMIT)
@@ -112,25 +124,29 @@ class Running:
             if self.init.alive:
                 await self._kill_others()
             await self._await_init()
-            with trio.move_on_after(min(scaled_timeout(_KILL_PATIENCE), limit / 2)):  # It runs the stop hooks.
+            with trio.move_on_after(min(scaled_timeout(_KILL_PATIENCE), limit / 2)):  # The monitor runs the stop hooks.
                 await self.monitor.wait()
-            # Any account of the host can hold it up by an open connection that it sends to its socket.
+            # Any local user can block the monitor by passing a lingering connection to its socket.
             self.monitor.signal(signal.SIGKILL)
             await self.monitor.wait()
             return
         raise DriverError(
-            f"Container {self.name} cannot be killed: init {self.init.pid} has not ended in {limit:.0f} seconds"
+            f"Failed to kill container {self.name}: init {self.init.pid} did not exit within {limit:.0f} seconds"
         )
 
     async def _kill_others(self) -> None:
-        """The kernel does so only when init has closed its files, which any of them can hold up."""
+        """Kill the container's other processes. The kernel does that only after init's files are closed, which they can
+        block.
+        """
         with contextlib.suppress(DriverError):
-            await self._has_become(frozen=True)  # Else they would fork, or freeze each other again.
+            await self._has_become(frozen=True)  # Otherwise they could fork or refreeze each other.
         await reach(self.name, self.groups.kill)
 
     async def _await_init(self) -> None:
-        """Waits for an init that was killed. The monitor reaps nothing else of the container; the host's init does when
-        the monitor has gone."""
+        """Wait for a killed init to exit, killing the monitor if its unreaped children hold init up.
+
+        The monitor reaps only init. The host's init reaps the others once the monitor is gone.
+        """
         while self.init.alive:
             if await reach(self.init, waits_for_parent, self.init.pid, self.monitor.pid):
                 self.monitor.signal(signal.SIGKILL)
@@ -138,30 +154,36 @@ class Running:
                 await self.init.wait()
 
     async def shut_down(self) -> None:
-        """Asks init to end, in the language that it knows, until it has: one that has just begun does not hear it."""
+        """Send init its shutdown signal until it exits. An init that has just started may miss the first one."""
         while self.init.alive:
             self._ask_to_end()
             with trio.move_on_after(_ASK_AGAIN):
                 await self.init.wait()
 
     def _ask_to_end(self) -> None:
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It has just ended.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # Init has just exited.
             is_systemd = Path(f"/proc/{self.init.pid}/comm").read_bytes().strip() == b"systemd"
             self.init.signal(signal.SIGRTMIN + 3 if is_systemd else signal.SIGPWR)
 
     async def freeze(self, frozen: bool) -> None:
-        """Stops or continues all of its processes. DriverError when the kernel has not done it in 10 s: then those that
-        it has stopped go on."""
+        """Freeze or thaw all of the container's processes.
+
+        Raises:
+            DriverError: The change did not complete within 10 seconds. The container is thawed again.
+        """
         if await self._has_become(frozen):
             return
         await self._ask_to_freeze(False)
         if frozen:
-            raise DriverError(f"Container {self.name} does not freeze: a process waits in the kernel. Try again")
-        raise DriverError(f"Container {self.name} does not thaw")
+            raise DriverError(f"Failed to freeze container {self.name}: a process is blocked in the kernel. Try again")
+        raise DriverError(f"Failed to unfreeze container {self.name}")
 
     async def _has_become(self, frozen: bool) -> bool:
-        """Asks until it is so, or the time is over. Version 1 has no event for it. It also looks at each process only
-        when it is asked, and misses one that is on its way into `vfork`."""
+        """Request a freezer state repeatedly, and return whether it was reached before the timeout.
+
+        cgroup v1 has no event for this. It also visits the processes only on each request, and misses one that is
+        entering `vfork`.
+        """
         pauses = iter(_FREEZE_PAUSES)
         with trio.move_on_after(scaled_timeout(_FREEZE_LIMIT)):
             await self._ask_to_freeze(frozen)
@@ -172,13 +194,16 @@ class Running:
         return False
 
     async def _ask_to_freeze(self, frozen: bool) -> None:
-        """Also for who is cancelled: nobody else would let it go on."""
+        """Write the freezer state, shielded from cancellation so that the container is not left frozen."""
         with trio.CancelScope(shield=True):
             await reach(self.name, self.groups.freeze, frozen)
 
     @asynccontextmanager
     async def still(self) -> AsyncIterator[None]:
-        """Its processes stand still in the block, and longer when this daemon ends within: its successor decides."""
+        """Freeze the container during the `async with` block.
+
+        If the daemon exits inside the block, the container stays frozen and the next daemon decides what to do.
+        """
         await self.freeze(True)
         try:
             yield
@@ -188,34 +213,38 @@ class Running:
         await self.freeze(False)
 
     async def wait_for_groups(self) -> None:
-        """Returns when its control groups have answered, which as a rule they have. Until then it may be frozen without
-        our knowing."""
+        """Wait until the container's cgroup files are open, which is normally already so. Until then `frozen` is
+        unreliable.
+        """
         while self.groups.is_awaited:  # noqa: ASYNC110 - a thread that was left alone has no event
             await trio.sleep(_GROUPS_PAUSE)
 
     @property
     def frozen(self) -> bool:
-        """Whether it is frozen, by its control group."""
+        """Whether the container's cgroup is frozen."""
         return self.groups.frozen
 
     @property
     def alive(self) -> bool:
-        """Whether init lives, and may be worked with."""
+        """Whether the container has a live, fully started init that is safe to operate on."""
         return self.init.alive and not self.is_hook and not self.is_cut_short
 
 
 class Runtime:
-    """The containers below one LXC path of this host (`directory`, which holds NAME/rootfs)."""
+    """Manages the containers under one LXC path, `directory`, which contains `NAME/rootfs` for each."""
 
     def __init__(self, spawner: Spawner, layout: Layout, directory: Path) -> None:
         self.spawner = spawner
         self.layout = layout
         self.directory = directory
-        self._starts: dict[str, trio.Event] = {}  # by name; set when liblxc has answered
+        self._starts: dict[str, trio.Event] = {}  # By container name; set when liblxc returns.
 
     async def start(self, configuration: Configuration, file: Path, state: checkpoint.Kept | None = None) -> Running:
-        """Writes the configuration to `file` and starts the container, with the processes of a `state` that was written
-        before if one is given. DriverError with liblxc's or CRIU's words."""
+        """Write the LXC configuration to `file` and start a container, restoring the checkpoint `state` if given.
+
+        Raises:
+            DriverError: liblxc or CRIU failed, or the container exited immediately.
+        """
         for planted in filter(os.path.lexists, (self.directory / configuration.name / one for one in _OBEYED)):
             await tree.remove(planted)
         try:
@@ -229,12 +258,12 @@ class Runtime:
                     )
         except DriverError as error:
             words = await trio.to_thread.run_sync(_log_words, configuration.lxc_log) if state is None else ""
-            with contextlib.suppress(DriverError):  # What still uses one keeps the next start from removing it, too.
+            with contextlib.suppress(DriverError):  # If a cgroup is still in use, the next start will report it.
                 await trio.to_thread.run_sync(remove, self.layout, group_names(configuration.group))
-            raise DriverError(f"Container {configuration.name} cannot be started: {words or error}") from None
+            raise DriverError(f"Failed to start container {configuration.name}: {words or error}") from None
         running = await self.hold(configuration.name, int(pid), configuration.stopped)
         if running is None:
-            raise DriverError(f"Container {configuration.name} ended right after its start")
+            raise DriverError(f"Container {configuration.name} exited immediately after starting")
         if state is not None:
             await trio.to_thread.run_sync(_write_network_sysctls, running, configuration.sysctls)
         return running
@@ -248,8 +277,11 @@ class Runtime:
             answered.set()
 
     async def give_up(self, name: str) -> bool:
-        """Has a start fail that does not end soon; False when there is none. liblxc waits for ever at a mount point
-        that is a pipe. Rejected: to look for pipes first. Another container can make one in a disk that both have."""
+        """Abort a container start that does not finish within two seconds, and return whether there was one.
+
+        liblxc hangs forever if a mount point is a FIFO. Checking beforehand would be racy, since another container can
+        create one on a shared disk.
+        """
         if (answered := self._starts.get(name)) is None or await _comes_soon(answered):
             return False
         pid = await trio.to_thread.run_sync(lambda: dict(self.scan()).get(name))
@@ -263,7 +295,7 @@ class Runtime:
         return True
 
     async def check(self, lines: str) -> None:
-        """Lets liblxc read lines of a configuration. DriverError when it refuses them."""
+        """Validate LXC configuration lines with liblxc, raising `DriverError` if it rejects them."""
         file = os.memfd_create("lines")
         try:
             os.write(file, lines.encode())
@@ -272,16 +304,19 @@ class Runtime:
             os.close(file)
 
     def dumped(self, subject: Subject, state: Path, folder: Path, stop: bool) -> AbstractAsyncContextManager[None]:
-        """Writes the state of a container's processes (checkpoint.py)."""
+        """Checkpoint a container, and keep its processes frozen during the `async with` block."""
         return checkpoint.dumped(self.spawner, subject, state, folder, stop=stop)
 
     async def write_memory(self, subject: Subject, state: Path, rounds: precopy.Rounds) -> list[Pages]:
-        """Writes the memory of a container in rounds while it runs (precopy.py)."""
+        """Pre-copy a running container's memory in rounds, and return the page counts of each round."""
         return await precopy.write(self.spawner, subject, state, rounds)
 
     async def set_group(self, name: str, file: str, value: str) -> None:
-        """Changes what only liblxc can on both versions: the rules of the control group for devices (`devices.allow`).
-        DriverError, also when the monitor does not answer: who waits for it keeps others from ending the container."""
+        """Change a device cgroup rule (such as `devices.allow`) through liblxc, which handles both cgroup versions.
+
+        Raises:
+            DriverError: liblxc failed or timed out. Waiting longer would keep the container from being stopped.
+        """
         late = trio.current_time() + _RULE_LIMIT
         with trio.move_on_at(late + _RULE_GRACE):
             try:
@@ -292,7 +327,9 @@ class Runtime:
             except DriverError:
                 if trio.current_time() < late:
                     raise
-        raise DriverError(f"The devices of {name} cannot be changed: liblxc has not answered in {_RULE_LIMIT} seconds")
+        raise DriverError(
+            f"Failed to update the devices of {name}: liblxc did not respond within {_RULE_LIMIT} seconds"
+        )
 
     def _prepare(self, configuration: Configuration, file: Path) -> None:
         remove(self.layout, group_names(configuration.group))
@@ -302,9 +339,11 @@ class Runtime:
         file.write_text(render(configuration, self.layout))
 
     def scan(self) -> Iterator[tuple[str, int]]:
-        """Name and init's pid of every container of this directory, by the command lines of the monitors.
+        """Yield the name and init PID of each running container, found by the monitors' process titles.
 
-        Init is the oldest child: root inside can give the monitor more (CLONE_PARENT), in namespaces of his choice."""
+        Init is the monitor's oldest child. Container root can add more children (CLONE_PARENT), in arbitrary
+        namespaces.
+        """
         prefix = f"[lxc monitor] {self.directory} "
         for pid in pids():
             with contextlib.suppress(OSError):
@@ -312,8 +351,13 @@ class Runtime:
                     yield title.removeprefix(prefix), below[0]
 
     async def hold_all(self, stopped: Callable[[str], Path]) -> dict[str, Running]:
-        """All that run here, by name; `stopped` gives the file of each. Many at once: root inside can have us wait for
-        half a minute."""
+        """Reattach to all running containers and return them by name.
+
+        This runs concurrently, because each container can delay it by 30 seconds.
+
+        Args:
+            stopped: Returns the path of a container's stop marker file.
+        """
         found: dict[str, Running] = {}
         slots = trio.CapacityLimiter(_AT_ONCE)
 
@@ -330,7 +374,7 @@ class Runtime:
         return found
 
     async def hold(self, name: str, pid: int, stopped: Path) -> Running | None:
-        """The container whose init has the pid now; None when it has ended."""
+        """Return a handle for the container whose init has the given PID, or None if it has exited."""
         init, number = Process.open(pid), parent(pid)
         if init is None:
             return None
@@ -341,8 +385,9 @@ class Runtime:
             started, is_hook = start_time(monitor.pid) or 0, is_beside(pid, monitor.pid)
             groups = await trio.to_thread.run_sync(Groups, self.layout, monitor.pid, PAYLOAD)
         except (FileNotFoundError, ProcessLookupError):
-            return None  # It has ended meanwhile.
-        with contextlib.suppress(DriverError):  # The host is slow, or root inside holds it up: it goes on alone.
+            return None  # It exited in the meantime.
+        # The host is slow or container root is blocking it. The thread continues in the background.
+        with contextlib.suppress(DriverError):
             await reach(name, groups.remember)
         return Running(name, init, monitor, groups, stopped, started, is_hook) if groups.name or init.alive else None
 
@@ -365,7 +410,7 @@ async def _comes_soon(event: trio.Event) -> bool:
 
 
 async def _let_end(name: str, dead: int) -> None:
-    """Wakes the monitor of an init that has died during its start. It would keep the name from being used for ever."""
+    """Make a monitor exit whose init died during the start. It would otherwise block the container's name forever."""
     monitor = Process.open(parent(dead) or 0)
     with contextlib.suppress(OSError), trio.move_on_after(_KILL_LIMIT):
         while monitor and _is_monitor(monitor.pid, name) and monitor.alive:
@@ -376,17 +421,19 @@ async def _let_end(name: str, dead: int) -> None:
 
 
 def _wake(monitor: Process) -> None:
-    """Shuts the socket at which a monitor waits for an init that has died: it has both ends open. Rejected: to kill it
-    in any case. It would not bring back the interfaces of the host."""
+    """Unblock a monitor that waits for a dead init by shutting down its socket, of which it holds both ends.
+
+    Killing it is only the fallback, because it would then not return physical NICs to the host.
+    """
     try:
         first_argument = int(Path(f"/proc/{monitor.pid}/syscall").read_text().split()[1], 16)
         if Path(f"/proc/{monitor.pid}/fd/{first_argument}").is_socket():
             with socket.socket(fileno=monitor.take(first_argument)) as waited:
                 waited.shutdown(socket.SHUT_RD)
-    except PermissionError:  # The host forbids all tracing.
+    except PermissionError:  # The host forbids ptrace.
         monitor.signal(signal.SIGKILL)
     except (OSError, IndexError):
-        return  # It is at work, or has ended.
+        return  # It is not blocked, or has exited.
 
 
 def _is_monitor(pid: int, name: str) -> bool:
@@ -395,7 +442,7 @@ def _is_monitor(pid: int, name: str) -> bool:
 
 
 def _title(pid: int) -> str:
-    """What a process of the host's root calls itself; "" for any other, which may call itself a monitor, too."""
+    """Return a process's title if it belongs to host root, or else "". Any user could pose as a monitor."""
     return next(iter(words(pid, "cmdline")), b"").decode(errors="replace")
 
 
@@ -403,7 +450,7 @@ _LOG_LINE = re.compile(r"^lxc \S+ \S+ ERROR +(?P<where>\S+) - \S+ - (?P<words>.*
 
 
 def _log_words(file: Path) -> str:
-    """The first error in liblxc's log, which is the cause; those that follow come from it."""
+    """Return the first error in a liblxc log, which is the root cause, or "" if there is none."""
     if not file.exists():
         return ""
     for line in file.read_text(errors="replace").splitlines():

@@ -1,5 +1,4 @@
-"""What the spawner's child does for CRIU: runs it, holds all processes still, and makes the terminal behind
-/dev/console of a container that is restored, which liblxc's program starts. Refuses to know what a state is for."""
+"""Run CRIU dumps and restores in a child of the fork server, and set up a restored container's console PTY."""
 
 import json
 import os
@@ -16,18 +15,23 @@ from lxdnode.drivers.runtime import front, keeper
 from lxdnode.drivers.runtime.front import Settings
 
 _CHECKPOINT = "lxc-checkpoint"
-"""liblxc's own program: the binding has no word for what it does, and only liblxc's processes can be its containers."""
+"""liblxc's own program. The Python binding cannot restore, and only liblxc's processes can own its containers."""
 
 _TERMINAL = 60
-"""The descriptor by which CRIU gets the terminal: high, as liblxc must not use it before."""
+"""Descriptor number on which CRIU inherits the console. It is high so that liblxc does not use it first."""
 
 
 def dump(arguments: Sequence[str], hook: str, go: int, dumped: Callable[[], None]) -> None:
-    """Writes the state of a container's processes. Calls `dumped` once it is written and they stand still; when the
-    pipe `go` gives a byte it goes on to their end (or lets them run, without `-s`). When the pipe gives none, because
-    the daemon has changed its mind or has gone, they run on. OSError when it failed.
+    """Run `criu dump`, pausing after the checkpoint is written until the daemon confirms.
 
-    CRIU waits for its script, which waits on the socket `hook`."""
+    Args:
+        hook: Socket on which CRIU's action script waits.
+        go: Pipe from the daemon. A byte lets the dump finish. EOF aborts it, and the processes resume.
+        dumped: Called once the checkpoint is written, while the processes are frozen.
+
+    Raises:
+        OSError: CRIU failed.
+    """
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(hook)
         listening.listen()
@@ -44,7 +48,7 @@ def dump(arguments: Sequence[str], hook: str, go: int, dumped: Callable[[], None
 
 
 def predump(arguments: Sequence[str]) -> None:
-    """Writes the memory of a container that runs on. OSError when it failed."""
+    """Pre-dump the memory of a container that keeps running. Raises `OSError` if CRIU fails."""
     _check(_run("criu", *arguments).wait())
 
 
@@ -58,26 +62,38 @@ def restore(
     alike: Sequence[str],
     script: str,
 ) -> None:
-    """Starts a container from a state. OSError when it failed. `folder` takes what the work needs meanwhile; what the
-    console writes goes to `console`. `owner`: the host's ids of the container's root, who reads the state and has the
-    terminal. `ends`: the interfaces of the host that become its own, by their names inside. `alike`: the mounts that
-    are the host's from the same place. `script`: what runs before CRIU, and at each of its steps."""
+    """Restore a container from a checkpoint with `lxc-checkpoint`.
+
+    Args:
+        state: Checkpoint directory.
+        folder: Directory for temporary files.
+        console: Console log file.
+        owner: Host UID and GID of container root, which reads the checkpoint and owns the console.
+        ends: Maps each NIC's name in the container to the host interface to move in.
+        alike: Names of external mounts that have the same path on the host.
+        script: Script to run before CRIU and as its action script.
+
+    Raises:
+        OSError: The restore failed.
+    """
     replaced = {f"veth[{name}]:": f"netdev[{name}]:{end}" for name, end in ends.items()}
     _give(Path(state), owner)
     settings = _open_console(Path(state), Path(console), owner, replaced)
     mounts = [word for name in alike for word in ("--ext-mount-map", f"{name}:/{name}")]
-    # liblxc's program knows a script for a dump alone.
+    # lxc-checkpoint supports an action script only for dumps.
     settings = settings._replace(more=[*settings.more, *mounts, "--action-script", script])
     _check(_restore(arguments, Path(folder), settings, script).wait())
 
 
 def _check(status: int) -> None:
     if status:
-        raise ChildProcessError(f"CRIU ended with status {status}")
+        raise ChildProcessError(f"CRIU exited with status {status}")
 
 
 def _give(state: Path, owner: tuple[int, int]) -> None:
-    """Lets the container's root read its state. CRIU reads the clocks a moment before the kernel knows who that is."""
+    """Let container root read a checkpoint. Time namespace images are world-readable, as CRIU reads them before IDs are
+    mapped.
+    """
     for folder, _, names in os.walk(state):
         for path in (folder, *(f"{folder}/{name}" for name in names)):
             os.chown(path, *owner)
@@ -87,11 +103,13 @@ def _give(state: Path, owner: tuple[int, int]) -> None:
 
 
 def _open_console(state: Path, console: Path, owner: tuple[int, int], replaced: Mapping[str, str]) -> Settings:
-    """Makes the terminal of a container that has one, and starts its keeper. liblxc names no console, since it makes
-    that later, in the container that it starts."""
+    """Create the console PTY of a restored container, start its holder process, and return the CRIU settings for it.
+
+    liblxc cannot pass a console to CRIU, because it creates its own only later.
+    """
     info, known = state / "tty.info", state / "terminal"
     if info.exists():
-        info.rename(known)  # liblxc refuses a state that has one.
+        info.rename(known)  # liblxc rejects a checkpoint that contains tty.info.
     if not known.exists():  # The container has no console.
         return Settings(replaced)
     master, slave = os.openpty()
@@ -105,7 +123,7 @@ def _open_console(state: Path, console: Path, owner: tuple[int, int], replaced: 
 
 
 def _restore(arguments: Sequence[str], folder: Path, settings: Settings, script: str) -> subprocess.Popen[bytes]:
-    """Starts liblxc's program, which finds ours (front.py) as `criu` once it has made the control groups."""
+    """Start `lxc-checkpoint` with our wrapper first in PATH as `criu`. It runs the wrapper after creating the cgroups."""
     own = folder / "bin"
     own.mkdir(exist_ok=True)
     words = [sys.executable, "-IS", front.__file__, shutil.which("criu") or "criu", json.dumps(settings)]

@@ -1,4 +1,7 @@
-"""What the images say that CRIU has written of a container: their fields have numbers (criu/images/*.proto)."""
+"""Read and patch CRIU's image files, addressing protobuf fields by number (see criu/images/*.proto).
+
+Malformed images raise `DriverError`.
+"""
 
 import stat
 import struct
@@ -15,47 +18,55 @@ from google.protobuf.wrappers_pb2 import StringValue, UInt32Value
 from lxdnode.drivers.errors import DriverError
 
 _HEADER, _SIZE = 8, struct.Struct("<I")
-"""Bytes before the first message: two magic numbers. Each begins with its size."""
+"""An image starts with two magic numbers (8 bytes). Each message is then prefixed by its size."""
 _DUMP, _SKIPPED, _WRITTEN = 1, 6, 7
-"""Of `stats-dump`."""
+"""Field numbers in `stats-dump`."""
 _KINDS = {1: "u", 2: "g"}
-"""Of `userns-N.img`: the maps of users and of groups."""
+"""Field numbers of the UID and GID maps in `userns-N.img`."""
 _DEVICE, _FLAGS, _ROOT, _PLACE, _SOURCE, _DELETED, _NAME = 3, 5, 6, 7, 8, 16, 18
-"""Of `mountpoints-N.img`."""
+"""Field numbers in `mountpoints-N.img`."""
 _NAMED = b"\x92\x01"
-"""What stands before a name there; its length follows."""
+"""Encoded protobuf tag of a mount's external name. The length follows."""
 _FLAGGED = b"\x28"
-"""What stands before flags there. Of several the last count."""
+"""Encoded protobuf tag of a mount's flags. If it is repeated, the last value wins."""
 _FILE, _GHOST, _KIND, _IS_GHOST = 1, 2, 3, 1
-"""Of `remap-fpath`: a file that was removed but is open, and the image that has it."""
+"""Field numbers in `remap-fpath.img`, which links each deleted-but-open file to its ghost file."""
 _MODE = 3
-"""Of `ghost-file-N.img`."""
+"""Field number in `ghost-file-N.img`."""
 _ID, _REGULAR, _PATH = 2, 3, 6
-"""Of `files`, and of what it has of a file."""
+"""Field numbers in `files.img` and in its regular file entries."""
 _LONGEST = 4000
-"""Bytes of a path to which CRIU can add its own directory and its mark: it cuts off what does not fit (PATH_MAX)."""
+"""Longest path to which CRIU can add its own prefix and suffix. It truncates at PATH_MAX."""
 
 _SET, _CONTROLLER, _PARTS = 1, 2, 2
-"""Of `cgroup.img`: the groups of a process, one a hierarchy, and what a hierarchy has."""
+"""Field numbers in `cgroup.img`: a process's cgroup set, a hierarchy, and the entries of either."""
 _GROUP, _VIEW, _TOP = 2, 3, 1
-"""Of such a part: the path of a group, how much of it the process does not see, and the first group of a hierarchy."""
+"""Field numbers in those entries: the cgroup path, the length of its hidden namespace prefix, and a hierarchy's top
+cgroup.
+"""
 
 
 class Pages(NamedTuple):
-    """What a dump wrote of the memory, and what had not changed since the one before."""
+    """Number of memory pages that a dump wrote, and that it skipped as unchanged since the previous dump."""
 
     written: int
     skipped: int
 
     @property
     def unchanged(self) -> float:
-        """In percent."""
+        """The percentage of pages that were unchanged."""
         return 100 * self.skipped / max(self.written + self.skipped, 1)
 
 
 class Mounted(NamedTuple):
-    """A mount of a container: of which file system (`device`) it shows what, from `root` on, at which `place`. `name`:
-    by which the host's is found again, "" for what is the container's own."""
+    """A mount in a checkpoint.
+
+    Attributes:
+        device: Device number of the file system.
+        root: Root of the mount within that file system.
+        place: Mount point in the container.
+        name: Key of an external (host) mount, or "" for the container's own.
+    """
 
     device: int
     root: str
@@ -66,7 +77,7 @@ class Mounted(NamedTuple):
 
 
 def mounts(images: Path) -> Iterator[Mounted]:
-    """The mounts in all mount namespaces of a container. DriverError."""
+    """Yield the mounts of all mount namespaces in a checkpoint."""
     with _reading(images):
         for image in images.glob("mountpoints-*.img"):
             yield from (_mounted(dict(message)) for message in _messages(image))
@@ -78,7 +89,7 @@ def _mounted(fields: Mapping[int, Any]) -> Mounted:
 
 
 def name_mounts(images: Path, names: Mapping[tuple[int, str], str]) -> None:
-    """Gives the mounts names that have none, by `device` and `root`. DriverError."""
+    """Assign external mount names to a checkpoint's unnamed mounts. `names` is keyed by (device, root)."""
 
     def named(fields: Mapping[int, Any]) -> bytes:
         name = names.get((fields[_DEVICE], fields[_ROOT].decode()), "") if _NAME not in fields else ""
@@ -88,7 +99,7 @@ def name_mounts(images: Path, names: Mapping[tuple[int, str], str]) -> None:
 
 
 def flag_mounts(images: Path, more: Callable[[Mounted], int]) -> None:
-    """Gives each mount `more` flags, those of mount(2). DriverError."""
+    """Add the mount(2) flags that `more` returns to each mount in a checkpoint."""
 
     def flagged(fields: Mapping[int, Any]) -> bytes:
         flags = fields[_FLAGS] | more(_mounted(fields))
@@ -106,12 +117,11 @@ def _extend_mounts(images: Path, addition: Callable[[Mapping[int, Any]], bytes])
                 written += [_SIZE.pack(len(extended)), extended]
             new = image.with_suffix(".new")
             new.write_bytes(b"".join(written))
-            new.replace(image)  # A crash half-way would take the processes.
+            new.replace(image)  # Replace atomically: a partial write would destroy the checkpoint.
 
 
 def unmarked(images: Path) -> Iterator[str]:
-    """The paths of removed files and directories that a process has open, or works in, and that CRIU makes again under
-    names without its mark. DriverError."""
+    """Yield the paths of deleted-but-open files and directories that CRIU would recreate without its ghost suffix."""
     with _reading(images):
         found = (dict(message) for image in images.glob("remap-fpath.img") for message in _messages(image))
         remaps = {fields[_FILE]: fields for fields in found}
@@ -129,7 +139,7 @@ def _is_directory(images: Path, remap: Mapping[int, int]) -> bool:
 
 
 def sees_all_groups(images: Path) -> bool:
-    """Whether the processes see the control groups of their container from its first on. DriverError."""
+    """Return whether the cgroup namespace of every checkpointed process is rooted at the container's top cgroup."""
     with _reading(images):
         for entry in (message for image in images.glob("cgroup.img") for message in _messages(image)):
             parts = [(kind, dict(_fields(part))) for kind, one in entry for key, part in _fields(one) if key == _PARTS]
@@ -140,14 +150,14 @@ def sees_all_groups(images: Path) -> bool:
 
 
 def pages(images: Path) -> Pages:
-    """What the dump wrote whose images lie in a directory. DriverError when they do not say it."""
+    """Return the page statistics of the dump in a directory."""
     with _reading(images):
         fields = dict(_fields(dict(_message(images / "stats-dump"))[_DUMP]))
         return Pages(fields[_WRITTEN], fields[_SKIPPED])
 
 
 def user_ids(images: Path) -> set[str]:
-    """The id map of the processes, as lines of `lxc.idmap`; none for those of a privileged container. DriverError."""
+    """Return a checkpoint's ID map as `lxc.idmap` values. It is empty for a privileged container."""
     with _reading(images):
         maps = [one for image in images.glob("userns-*.img") for one in _message(image)]
         return {
@@ -158,11 +168,11 @@ def user_ids(images: Path) -> set[str]:
 
 @contextmanager
 def _reading(images: Path) -> Iterator[None]:
-    """Whoever sent images may have written anything into them."""
+    """Convert any parsing error into `DriverError`, since the images may be untrusted."""
     try:
         yield
     except (OSError, DecodeError, KeyError, TypeError, ValueError, AttributeError, struct.error) as error:
-        raise DriverError(f"{images} has no images of CRIU's: {error!r}") from None
+        raise DriverError(f"{images} does not contain valid CRIU images: {error!r}") from None
 
 
 def _message(image: Path) -> list[tuple[int, Any]]:
@@ -174,7 +184,7 @@ def _messages(image: Path) -> Iterator[list[tuple[int, Any]]]:
 
 
 def _parts(image: Path) -> Iterator[bytes]:
-    with open(image, "rb") as file:  # What follows the first message may be the content of a large file.
+    with open(image, "rb") as file:  # Read lazily: a large file's contents may follow the first message.
         file.seek(_HEADER)
         while size := file.read(_SIZE.size):
             yield file.read(*_SIZE.unpack(size))

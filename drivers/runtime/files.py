@@ -1,9 +1,12 @@
-"""Files of a tree that somebody else fills (a container that runs or not, a volume), by paths that never lead out.
+"""Access files in an untrusted tree, such as a container's root or a volume, without escaping it.
 
-Owns the confinement (openat2 with the root as `/`, no magic links, nothing of the kernel's own is written, no device,
-pipe or socket is opened), and owners as the container sees them. Any path may lead to what the host shares with the
-container: there we may do what its root may, and no more. Refuses to follow the last link where a link is meant, and to
-make parents. Blocks: call it from a worker thread. Whole trees are the work of tools (`drivers/jail.py`)."""
+Paths are resolved with openat2 (RESOLVE_IN_ROOT, no magic links). Kernel file systems are never written, and devices,
+FIFOs and sockets are never opened. Ownership is shown as the container sees it. Host files that are shared with the
+container are accessed with only container root's privileges.
+
+Parent directories are not created. All calls block, so use a worker thread. For entire trees, run a command in the
+sandbox.
+"""
 
 import ctypes
 import errno
@@ -22,13 +25,13 @@ from lxdnode.drivers.host.idmap import IdMap, holds, to_container, to_host
 FILE_MODE = 0o640
 DIRECTORY_MODE = 0o750
 NEW = ".lxd-node.new"
-"""The name of a file that is being written, before it takes another one's place."""
+"""Temporary file name used for atomic replacement."""
 _MOST = 100_000
-"""Names of a directory that are read into memory."""
+"""Maximum directory entries to read into memory."""
 _OPENAT2 = 437
 _RESOLVE_IN_ROOT, _RESOLVE_NO_MAGICLINKS = 0x10, 0x02
 _RETRIES = 100
-"""openat2 answers EAGAIN when the container renames meanwhile: 2 of 3,000 opens under constant renames."""
+"""openat2 returns EAGAIN on a concurrent rename: 2 of 3,000 opens under constant renames."""
 _PR_SET_SECUREBITS, _NO_SETUID_FIXUP = 28, 1 << 2
 _STATFS_SIZE = 256
 _KERNELS = {
@@ -53,7 +56,7 @@ _KERNELS = {
     0x19800202,  # mqueue
     0x1CD1,  # devpts
 }
-"""Kinds of file systems (statfs) whose files are the kernel's."""
+"""statfs magic numbers of file systems that are kernel interfaces."""
 _OVERLAY = 0x794C7630
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -64,8 +67,11 @@ class _How(ctypes.Structure):
 
 @dataclass(frozen=True)
 class Status:
-    """`type` is file, directory or symlink (devices, sockets and pipes count as files); ids as the container sees
-    them; `mode` the nine permission bits; `size` in bytes."""
+    """Metadata of a file, with ownership as the container sees it.
+
+    `type` is "file", "directory" or "symlink"; devices, sockets and FIFOs count as files. `mode` holds the nine
+    permission bits, and `size` is in bytes.
+    """
 
     type: str
     uid: int
@@ -76,7 +82,7 @@ class Status:
 
 @dataclass(frozen=True)
 class Attributes:
-    """What a writer sets; None leaves what is there, or takes the default for something new."""
+    """Ownership and mode to set on a file. None keeps the current value, or uses the default for a new file."""
 
     uid: int | None = None
     gid: int | None = None
@@ -84,11 +90,13 @@ class Attributes:
 
 
 class Root:
-    """The file tree of a container, e.g. `Root(Path("/proc/4711/root"), idmap)`; close it (a context manager). A
-    `path` that is a link is refused, but for those of /proc. OSError.
+    """Confined access to an untrusted file tree. Use as a context manager; methods raise `OSError`.
 
-    `entries` maps the owners that are seen at that path: the container's map when it runs, the map that is on
-    disk when it does not (the empty one when nothing is shifted)."""
+    Args:
+        path: Root directory, such as `/proc/4711/root`. It must not be a symlink, except under /proc.
+        entries: ID map of the ownership seen at that path: the container's map if it is running, or else the on-disk
+            map (empty if unshifted).
+    """
 
     def __init__(self, path: Path | str, entries: IdMap) -> None:
         is_process = Path(path).is_relative_to("/proc")
@@ -104,7 +112,7 @@ class Root:
         os.close(self._descriptor)
 
     def exists(self, path: str) -> bool:
-        """Whether something is at `path`, links followed."""
+        """Return whether a path exists, following symlinks."""
         try:
             with self.at(path):
                 return True
@@ -113,21 +121,23 @@ class Root:
 
     @contextmanager
     def at(self, path: str) -> Iterator[int]:
-        """A descriptor that names what is at `path`, links followed, and opens nothing."""
+        """Yield an O_PATH descriptor for a path, following symlinks within the root."""
         with self._at(path, os.O_PATH) as descriptor:
             yield descriptor
 
     def directory(self, path: str) -> AbstractContextManager[int]:
-        """An open directory, a link at the end of `path` not followed."""
+        """Open a directory for reading, without following a final symlink."""
         return self._at(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
 
     def is_hosts(self, descriptor: int) -> bool:
-        """Whether a file belongs to nobody inside. Root there can have any path lead to what the host shares with the
-        container, such as /sys/kernel."""
+        """Return whether a file's owner is outside the container's ID map.
+
+        Container root can make any path lead to files shared by the host, such as /sys/kernel.
+        """
         return bool(self._entries) and not holds(self._entries, os.fstat(descriptor).st_uid)
 
     def status(self, path: str) -> Status:
-        """What is at `path`, a link at its end not followed. FileNotFoundError."""
+        """Return a file's metadata without following a final symlink, or raise `FileNotFoundError`."""
         with self._at(path, os.O_PATH | os.O_NOFOLLOW) as descriptor:
             return self._status(descriptor)
 
@@ -139,37 +149,40 @@ class Root:
         return Status(kind, uid, gid, found.st_mode & 0o777, found.st_size)
 
     def read_link(self, path: str) -> str:
-        """The target of a link."""
+        """Return the target of a symlink."""
         with self._at(path, os.O_PATH | os.O_NOFOLLOW) as descriptor:
             return os.readlink("", dir_fd=descriptor)
 
     def list(self, path: str) -> list[str]:
-        """The names in a directory, without `.` and `..`. OSError for more than _MOST: a file system that the container
-        serves itself may have names without end."""
+        """Return the entry names in a directory, without `.` and `..`.
+
+        Raises:
+            OSError: There are too many entries. A container's FUSE file system could list names endlessly.
+        """
         with (
             self.directory(path) as descriptor,
             os.scandir(descriptor) as found,
         ):
             names = [one.name for one in islice(found, _MOST + 1)]
         if len(names) > _MOST:
-            raise OSError(errno.EFBIG, f"It has more than {_MOST} files", path)
+            raise OSError(errno.EFBIG, f"The directory has more than {_MOST} files", path)
         return names
 
     def open(self, path: str) -> tuple[int, Status]:
-        """A descriptor for reading a file, and its status; the caller closes it. A device or pipe is refused."""
+        """Open a regular file for reading and return its descriptor and metadata. The caller closes the descriptor."""
         with self._at(path, os.O_PATH | os.O_NOFOLLOW) as found, self._as_root(found):
             return self._reopen(found, os.O_RDONLY, path), self._status(found)
 
     def read(self, path: str, limit: int) -> bytes:
-        """The content of a file. OSError, also for one with more than `limit` bytes."""
+        """Return a file's contents, or raise `OSError` if it is larger than `limit` bytes."""
         with open(self.open(path)[0], "rb") as file:
             text = file.read(limit + 1)
         if len(text) > limit:
-            raise OSError(errno.EFBIG, f"It has more than {limit} bytes", path)
+            raise OSError(errno.EFBIG, f"The file has more than {limit} bytes", path)
         return text
 
     def replace(self, path: str, text: bytes) -> None:
-        """Puts a file in the place of whatever is there: whoever reads meanwhile gets one or the other."""
+        """Atomically replace a path with a file that has the given contents."""
         with self._parent(path) as (parent, name):
             with suppress(FileNotFoundError):
                 os.unlink(NEW, dir_fd=parent)
@@ -181,11 +194,13 @@ class Root:
             os.rename(NEW, name, src_dir_fd=parent, dst_dir_fd=parent)
 
     def create(self, path: str, attributes: Attributes, append: bool = False) -> int:
-        """A descriptor for writing a file, emptied or at its end; made when missing, a link at its end followed.
+        """Open a file for writing, following a final symlink, and return its descriptor.
 
-        A new one belongs to root with mode 0640 unless said otherwise; one that exists keeps what is not given."""
+        The file is truncated unless `append` is set. A new file defaults to root ownership and mode 0640. An existing
+        file keeps the attributes that are not given.
+        """
         flags = os.O_WRONLY | (os.O_APPEND if append else os.O_TRUNC)
-        self._owner(attributes)  # For its refusal, before anything is made or emptied.
+        self._owner(attributes)  # Validate the IDs before creating or truncating anything.
         try:
             with self.at(path) as found:
                 _refuse_the_kernels(found, path)
@@ -197,7 +212,7 @@ class Root:
                     self._refuse_served(parent, path)
                     flags |= os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
                     descriptor, new = os.open(name, flags, FILE_MODE, dir_fd=parent), True
-            except FileExistsError:  # A link that leads nowhere, or what has just come there: it may be a device.
+            except FileExistsError:  # A dangling symlink, or a file that just appeared and may be a device.
                 return self.create(self._follow(path), attributes, append)
         try:
             _refuse_the_kernels(descriptor, path)
@@ -210,12 +225,12 @@ class Root:
         return descriptor
 
     def _follow(self, path: str) -> str:
-        """Where a link at the end of a path leads; the path itself when there is none."""
+        """Return the path that a final symlink points to, or the path itself if it is not a symlink."""
         is_link = self.status(path).type == "symlink"
         return str(PurePosixPath(path).parent / self.read_link(path)) if is_link else path
 
     def make_directory(self, path: str, attributes: Attributes) -> None:
-        """Makes a directory (root's, mode 0750 unless said otherwise), or sets the owner of one that is there."""
+        """Create a directory (by default root-owned with mode 0750), or set the given attributes on an existing one."""
         self._owner(attributes)
         if PurePosixPath("/" + path).name in ("", ".."):
             self._require_directory(path)
@@ -238,29 +253,34 @@ class Root:
                 os.close(descriptor)
 
     def _require_directory(self, path: str) -> None:
-        """FileExistsError unless a link at `path` leads to a directory, which stays as it is."""
+        """Raise `FileExistsError` unless a path resolves to a directory."""
         with self.at(path) as found:
             if not stat.S_ISDIR(os.fstat(found).st_mode):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
 
     def make_link(self, path: str, target: str, attributes: Attributes) -> None:
-        """Makes a symbolic link; what is there already is left as it is."""
+        """Create a symlink, unless something already exists at the path."""
         owner = self._owner(attributes)
         with self._parent(path) as (parent, name), suppress(FileExistsError), self.acting(owner, parent):
-            os.symlink(target, name, dir_fd=parent)  # With its owner: a moment later another file can have its name.
+            # Create it with the right owner: a later chown could hit another file.
+            os.symlink(target, name, dir_fd=parent)
 
     def delete(self, path: str) -> None:
-        """Removes a file, a link or an empty directory. FileNotFoundError, or OSError for a full directory."""
+        """Delete a file, symlink or empty directory.
+
+        Raises:
+            OSError: The path does not exist or the directory is not empty.
+        """
         directory = self.status(path).type == "directory"
         with self._parent(path) as (parent, name), self._as_root(parent):
             (os.rmdir if directory else os.unlink)(name, dir_fd=parent)
 
     def _owner(self, attributes: Attributes) -> tuple[int, int]:
-        """The host's ids of the owner, root's where none is given. DriverError for ids that the container has not."""
+        """Return the host UID and GID of the requested owner (root by default), or raise `DriverError` if unmapped."""
         return to_host(self._entries, attributes.uid or 0, attributes.gid or 0)
 
     def _set(self, descriptor: int, attributes: Attributes, default_mode: int | None) -> None:
-        """Sets owner and mode. What is the host's keeps them."""
+        """Set a file's owner and mode, unless the file belongs to the host."""
         if self.is_hosts(descriptor):
             return
         new = default_mode is not None
@@ -291,7 +311,7 @@ class Root:
             os.close(descriptor)
 
     def _open(self, path: str, flags: int) -> int:
-        """What is the host's is looked for once more, by the container's root: no directory is closed to us."""
+        """Open a path. Host-owned files are looked up again as container root, so that directory permissions apply."""
         found = self._openat2(path, flags)
         if self.is_hosts(found):
             with self._as_root(found):
@@ -302,8 +322,8 @@ class Root:
     def _openat2(self, path: str, flags: int) -> int:
         how = _How(flags | os.O_CLOEXEC, 0, _RESOLVE_IN_ROOT | _RESOLVE_NO_MAGICLINKS)
         name = os.fsencode(path or "/")
-        if b"\0" in name:  # The kernel would take it for the end.
-            raise OSError(errno.EINVAL, "The path holds a zero byte", path)
+        if b"\0" in name:  # The kernel would truncate the path there.
+            raise OSError(errno.EINVAL, "The path contains a NUL byte", path)
         for _ in range(_RETRIES):
             found = _libc.syscall(_OPENAT2, self._descriptor, name, ctypes.byref(how), ctypes.sizeof(how))
             if found >= 0:
@@ -314,8 +334,7 @@ class Root:
         raise OSError(number, os.strerror(number), path)
 
     def _reopen(self, found: int, flags: int, path: str) -> int:
-        """Opens the regular file that a descriptor names. Anything else is refused unopened: a device may act when it
-        is opened, and a pipe waits."""
+        """Reopen an O_PATH descriptor if it is a regular file. Opening a device has side effects, and a FIFO blocks."""
         mode = os.fstat(found).st_mode
         if stat.S_ISDIR(mode):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), path)
@@ -323,33 +342,37 @@ class Root:
             raise OSError(errno.EINVAL, "Not a regular file", path)
         self._refuse_served(found, path)
         if not mode & stat.S_IROTH and self.is_hosts(found) and file_system(found) in _KERNELS:
-            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)  # /proc/sys asks our effective user.
+            # /proc/sys checks the effective UID, which is root.
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
         return os.open(f"/proc/self/fd/{found}", flags | os.O_NONBLOCK | os.O_CLOEXEC)
 
     def _refuse_served(self, found: int, path: str) -> None:
-        """PermissionError for what lies in an overlay that the container has mounted. Below it can be a file system
-        that root inside serves (FUSE); the kernel closes such a one to us elsewhere.
+        """Raise `PermissionError` for a file on an overlayfs that the container mounted.
 
-        While we have such a file open no tool can start: the new process closes all files that we have, and waits for
-        his answer. Python stands still until it has done so, with all of the daemon."""
+        The overlay may hide a FUSE file system served by container root, which the kernel otherwise keeps us out of.
+        With such a file open, starting any subprocess could hang the entire daemon, because the child's `close` waits
+        for the FUSE server.
+        """
         if file_system(found) != _OVERLAY:
             return
         status = Path(f"/proc/thread-self/fdinfo/{found}").read_text().split()
         number = status[status.index("mnt_id:") + 1]
         own = {mount.device for mount in mountinfo.table()}
         if not any(mount.number == number and mount.device in own for mount in mountinfo.table(self._process)):
-            words = "It lies in an overlay that the container has mounted. Use a command there (lxc exec)"
+            words = "The file is on an overlayfs that the container mounted. Access it with lxc exec instead"
             raise PermissionError(errno.EPERM, words, path)
 
     def _as_root(self, place: int) -> AbstractContextManager[None]:
-        """As the container's root: the host's has no id in a container's file systems, and would get EOVERFLOW."""
+        """Act as container root. Host root is unmapped in the container's file systems and would get EOVERFLOW."""
         return self.acting(to_host(self._entries, 0, 0), place)
 
     @contextmanager
     def acting(self, owner: tuple[int, int], place: int) -> Iterator[None]:
-        """This thread acts as an owner of the host's ids on what a descriptor names. It keeps its capabilities, so that
-        nothing of the container's is closed to it; on what is the host's it has none for files, as the container's
-        root. On what is the kernel's it has none at all: /proc would show more."""
+        """Set the calling thread's file system UID and GID to the host IDs `owner`, to access the descriptor `place`.
+
+        Capabilities are kept for the container's own files. On host-owned files, file capabilities are dropped. On
+        kernel file systems all are dropped, because /proc would reveal more.
+        """
         _libc.prctl(_PR_SET_SECUREBITS, 0 if self.is_hosts(place) else _NO_SETUID_FIXUP, 0, 0, 0)
         _libc.setfsgid(owner[1])
         _libc.setfsuid(owner[0])
@@ -363,14 +386,16 @@ class Root:
 
 
 def _refuse_the_kernels(descriptor: int, path: str) -> None:
-    """PermissionError for what is no file but the kernel's ear (/proc/sysrq-trigger, binfmt_misc): it would obey us as
-    the host's root, and any path can lead there by a link that the container has set."""
+    """Raise `PermissionError` if a file is on a kernel file system, such as /proc/sysrq-trigger or binfmt_misc.
+
+    A container's symlink can lead any path there, and the write would be executed as host root.
+    """
     if file_system(descriptor) in _KERNELS:
-        raise PermissionError(errno.EPERM, "A file of the kernel's own, which is not written here", path)
+        raise PermissionError(errno.EPERM, "Writing to kernel file systems such as /proc and /sys is not allowed", path)
 
 
 def file_system(descriptor: int) -> int:
-    """The kernel's number for the kind of file system (statfs) in which an open file lies. OSError."""
+    """Return the statfs magic number of the file system that contains an open file."""
     found = ctypes.create_string_buffer(_STATFS_SIZE)
     if _libc.fstatfs(descriptor, found):
         error = ctypes.get_errno()

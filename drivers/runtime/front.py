@@ -1,8 +1,8 @@
-"""What liblxc runs as `criu`: puts right what liblxc asks for, and becomes the real one.
+"""Wrapper that liblxc runs as `criu`. It corrects the arguments and then execs the real CRIU.
 
-This file is a program, with the standard library alone: `front.py CRIU SETTINGS OPTIONS...`, with `Settings` as JSON.
-
-Owns CRIU's options; refuses to start a process of its own, since liblxc takes what CRIU restores for its children."""
+Run it as a program with the arguments `CRIU SETTINGS OPTIONS...`, where SETTINGS is `Settings` as JSON. It uses only
+the standard library. It must not fork, because liblxc expects the restored processes to be its own children.
+"""
 
 import json
 import os
@@ -12,24 +12,27 @@ from typing import NamedTuple
 
 
 class Settings(NamedTuple):
-    """`replaced`: options by how those begin which liblxc gives; `more`: what it does not know of."""
+    """Argument corrections: `replaced` maps a prefix of a liblxc argument to its replacement, and `more` is appended."""
 
     replaced: Mapping[str, str] = {}
     more: Sequence[str] = ()
 
 
 def correct(words: Sequence[str], settings: Settings) -> list[str]:
-    """The options of CRIU for a restore, of those that liblxc gives it; whatever else it asks stays as it is."""
+    """Return the corrected CRIU arguments for a restore. Other CRIU commands are left unchanged."""
     if words[:1] != ["restore"]:
         return list(words)
     found = [next((new for old, new in settings.replaced.items() if word.startswith(old)), word) for word in words]
-    # The newer way to make mounts fails at the host's that were slaves of others, such as those of lxcfs.
+    # CRIU's newer mount engine fails on host mounts that were slaves, such as those of lxcfs.
     return [*_in_one_group(found), "--mntns-compat-mode", *settings.more]
 
 
 def _in_one_group(words: Sequence[str]) -> list[str]:
-    """One control group for all hierarchies: the names that liblxc gives those of version 2 mean none to CRIU, and one
-    without controllers costs another option its place (liblxc 5.0 frees a word too early)."""
+    """Replace liblxc's per-controller `--cgroup-root` options with a single one.
+
+    CRIU does not understand liblxc's names for cgroup v2, and an entry without controllers corrupts another option
+    (liblxc 5.0 frees a string too early).
+    """
     option = "--cgroup-root"
     group = words[words.index(option) + 1].rpartition(":")[2]
     return [*(word for word in words if word != option and word.rpartition(":")[2] != group), option, group]

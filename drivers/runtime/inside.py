@@ -1,7 +1,8 @@
-"""The way from a container's init to its files, its namespaces and its id map.
+"""Open the root directory, namespaces and ID map of a container's init, safely against PID reuse.
 
-Owns the order: first open by the pid, then ask the pidfd. Root inside can end init at any time, and fork until a
-process of the host gets its number. All raise OSError when init has ended, and block while it is in `execve`."""
+Each function opens by PID and then checks the pidfd, because container root can end init and fork until a host process
+gets its PID. They raise `OSError` if init has exited, and block while it is in `execve`.
+"""
 
 import os
 from collections.abc import Iterator
@@ -16,14 +17,18 @@ Kind = Literal["mnt", "net", "user"]
 
 
 def idmap_of(init: Process) -> IdMap:
-    """The map that is in force. DriverError as from `of_container`."""
+    """Return the effective ID map of a container's init.
+
+    Raises:
+        DriverError: Init has left the container's user namespace.
+    """
     found = of_container(init.pid)
     init.check()
     return found
 
 
 def root_of(init: Process, entries: IdMap = ()) -> Root:
-    """Its files, with what it has mounted; close them. `entries`: as for `Root`."""
+    """Open the root directory of a container's init, including its mounts. The caller closes the result."""
     with ExitStack() as opened:
         root = opened.enter_context(Root(f"/proc/{init.pid}/root", entries))
         init.check()
@@ -33,13 +38,13 @@ def root_of(init: Process, entries: IdMap = ()) -> Root:
 
 @contextmanager
 def namespace_of(init: Process, kind: Kind) -> Iterator[int]:
-    """A descriptor of one of its namespaces, for the block."""
+    """Yield a descriptor of one of init's namespaces."""
     with open(f"/proc/{init.pid}/ns/{kind}", "rb", buffering=0) as namespace:
         init.check()
         yield namespace.fileno()
 
 
 def hold_namespace(init: Process, kind: Kind) -> int:
-    """The same, for the caller to close."""
+    """Return a descriptor of one of init's namespaces. The caller closes it."""
     with namespace_of(init, kind) as namespace:
         return os.dup(namespace)

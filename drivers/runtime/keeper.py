@@ -1,6 +1,7 @@
-"""The process that keeps the terminal behind /dev/console of a container that was restored, and writes its log.
+"""Helper process that holds the console PTY of a restored container and writes the console log.
 
-This file is a program, with the standard library alone."""
+It is run as a program and uses only the standard library.
+"""
 
 import os
 import sys
@@ -10,8 +11,7 @@ _LOG_SIZE = 128 * 2**10
 
 
 def keep(console: Path) -> None:
-    """Writes what comes from the terminal at standard input into the log of the console, as liblxc would, until the
-    container has gone."""
+    """Copy output from the PTY on stdin to the rotating console log, as liblxc would, until the container stops."""
     while data := _read():
         if console.exists() and console.stat().st_size + len(data) > _LOG_SIZE:
             console.rename(console.with_name(console.name + ".1"))
@@ -22,7 +22,7 @@ def keep(console: Path) -> None:
 def _read() -> bytes:
     try:
         return os.read(0, 65536)
-    except OSError:  # Nobody has the other end any more.
+    except OSError:  # The other end of the PTY was closed.
         return b""
 
 

@@ -1,6 +1,7 @@
-"""What a command must have in common with its container's init before it runs. liblxc does not make sure of it.
+"""Check that an attached command has the namespaces and capability bounding set of its container's init.
 
-It is part of the spawner and imports as little."""
+liblxc does not guarantee this. Keep imports minimal: the fork server loads this module.
+"""
 
 import ctypes
 import os
@@ -12,17 +13,18 @@ _libc = ctypes.CDLL(None)
 
 
 def lives(pidfd: int) -> bool:
-    """Whether a process has not ended, so that its number is still its own."""
-    poll = select.poll()  # Not select(), which takes no descriptor above 1023.
+    """Return whether the process behind a pidfd is still running, so that its PID has not been reused."""
+    poll = select.poll()  # select() cannot handle descriptors above 1023.
     poll.register(pidfd, select.POLLIN)
     return not poll.poll(0)
 
 
 def namespaces(pid: int) -> list[str] | None:
-    """Those of a process; None once its first thread has ended.
+    """Return the namespace IDs of a process, or None if its main thread has exited.
 
-    liblxc leaves out each one that it does not find of init. The command would have those of the host, among processes
-    of the container that can seize it."""
+    liblxc skips any namespace that it cannot find for init. The command would then keep the host's, where container
+    processes could take it over.
+    """
     try:
         return [os.readlink(f"/proc/{pid}/ns/{kind}") for kind in _NAMESPACES]  # noqa: PTH115 - an import less
     except FileNotFoundError:
@@ -30,12 +32,15 @@ def namespaces(pid: int) -> list[str] | None:
 
 
 def dropped(init: int) -> list[int]:
-    """The capabilities that an init cannot have. liblxc drops only those that the container's /proc says there are."""
+    """Return the capabilities that are missing from init's bounding set.
+
+    liblxc drops only the capabilities that the container's own /proc claims to exist.
+    """
     with open(f"/proc/{init}/status", "rb") as status:
         kept = next(int(line.split()[1], 16) for line in status if line.startswith(b"CapBnd:"))
     return [number for number in range(64) if not kept >> number & 1 and _libc.prctl(_PR_CAPBSET_READ, number) >= 0]
 
 
 def has_any(capabilities: list[int]) -> bool:
-    """Whether this process can have one of them."""
+    """Return whether this process's bounding set contains any of the capabilities."""
     return any(_libc.prctl(_PR_CAPBSET_READ, number) == 1 for number in capabilities)

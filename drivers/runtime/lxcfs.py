@@ -1,7 +1,7 @@
-"""lxcfs: a file system whose files show each container its own memory, processors and uptime, not the host's.
+"""Find the lxcfs files that show each container its own memory, CPUs and uptime.
 
-Owns where it lies and what of it a container gets (what Debian's hook for LXC and LXD binds); refuses to start it: it
-is a service of the host, which others use as well."""
+The same files are mounted as by LXD and Debian's LXC hook. lxcfs is a shared host service and is not started here.
+"""
 
 from pathlib import Path
 
@@ -12,9 +12,13 @@ _PROCESSORS = "sys/devices/system/cpu"
 
 
 def find() -> tuple[int, list[Mount]]:
-    """The number of the file system, which another one gets when lxcfs is restarted, and the mounts of a container.
+    """Return lxcfs's device number, which changes when it restarts, and the mounts for a container.
 
-    OSError when it does not run. Blocks as long as it hangs."""
+    Blocks for as long as lxcfs hangs.
+
+    Raises:
+        OSError: lxcfs is not running.
+    """
     number = (ROOT / _PROCESSORS).stat().st_dev
     names = sorted(f"proc/{path.name}" for path in (ROOT / "proc").iterdir())
     there = [name for name in (*names, _PROCESSORS) if Path("/", name).exists()]

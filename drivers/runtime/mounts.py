@@ -1,11 +1,10 @@
-"""Mounts in running containers: made in and taken from their own mount namespaces.
+"""Add and remove mounts in the mount namespace of a running container.
 
-Owns the thread that enters a namespace; refuses to know what is mounted.
-What root inside may not take back (`ro`, `nodev` of the source) is locked by the kernel: in a mount that is copied into
-the mount namespace of a lesser user namespace. liblxc's start makes such copies of the host's mounts, which is why a
-read-only one must be there before (`hold`), and a directory without what is mounted below it: the kernel does not bare
-what another mount has covered there. For a container that runs, a child of the spawner makes the copy
-(`locking.py`)."""
+The kernel locks flags such as `ro` and `nodev` against container root when a mount is copied into a less privileged
+namespace. For a running container, a child of the fork server makes that copy. At start liblxc copies the host's
+mounts, so `hold` must first mount read-only sources on the host. The same goes for a directory without its submounts,
+because the kernel does not reveal what a locked mount covers.
+"""
 
 import ctypes
 import errno
@@ -34,8 +33,13 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 async def attach(spawner: Spawner, init: Process, mount: Mount) -> None:
-    """Mounts into the container of an `init`; a mount point that is missing is made, or, for one that is `optional`,
-    nothing is mounted. DriverError."""
+    """Add a mount to a running container.
+
+    A missing mount point is created, unless the mount is `optional`, in which case it is skipped.
+
+    Raises:
+        DriverError: The mount failed.
+    """
     pid = init.pid
     with _refused(mount), ExitStack() as opened:
         tree = await trio.to_thread.run_sync(_tree, mount, init)
@@ -51,11 +55,11 @@ def _refused(mount: Mount) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise DriverError(f"{mount.source} cannot be mounted on {mount.path}: {error.strerror}") from None
+        raise DriverError(f"Failed to mount {mount.source} on {mount.path}: {error.strerror}") from None
 
 
 async def _lock(spawner: Spawner, tree: int, pid: int) -> int:
-    """A copy of a detached mount whose flags the container's root cannot change."""
+    """Return a copy of a detached mount whose flags container root cannot change."""
     channel, _ = await spawner.open("lock", tree, pid=pid)
     locked = channel.take_descriptor()
     channel.close()
@@ -63,7 +67,7 @@ async def _lock(spawner: Spawner, tree: int, pid: int) -> int:
 
 
 def _place(init: Process, tree: int, mount: Mount) -> None:
-    own = os.dup(tree)  # Who called us may have lost patience, and closed it.
+    own = os.dup(tree)  # The caller may time out and close the original.
     try:
         with root_of(init, idmap_of(init)) as root:
             if "optional" not in mount.options:
@@ -79,8 +83,15 @@ def _place(init: Process, tree: int, mount: Mount) -> None:
 def hold(
     source: Path, target: Path, recursive: bool, read_only: bool, *, set_ids: bool = True, nodes: bool = True
 ) -> None:
-    """Mounts a tree or a file of the host at the new path `target` of the host, for a container that is about to start.
-    `set_ids`: whether set-user-id programs there work; `nodes`: whether device nodes do. DriverError."""
+    """Bind-mount a host file or directory at the new host path `target`, for a container that is about to start.
+
+    Args:
+        set_ids: If false, mount with `nosuid`.
+        nodes: If false, mount with `nodev`.
+
+    Raises:
+        DriverError: The mount failed.
+    """
     options = ("rbind" if recursive else "bind", *(["ro"] if read_only else []), "shared")
     mount = Mount(source, str(target), options)
     with _refused(mount):
@@ -91,7 +102,7 @@ def hold(
                 detached.ignore_set_ids(tree, recursive=True)
             if not nodes:
                 detached.ignore_nodes(tree, recursive=True)
-            # It hears of the source's mounts and tells nothing back: else its end would unmount them on the host.
+            # Receive mount events from the source but send none back, or unmounting would affect the host.
             for propagation in ("slave", "shared"):
                 detached.propagate(tree, propagation, recursive=True)
             detached.place(tree, target)
@@ -100,13 +111,17 @@ def hold(
 
 
 async def detach(init: Process, mount: Mount) -> None:
-    """Takes a mount away, also while it is in use; nothing when it has gone already. DriverError."""
+    """Lazily unmount a mount from a running container, if it is still mounted.
+
+    Raises:
+        DriverError: The unmount failed.
+    """
     try:
         await reach(init.pid, _take, init, mount)
     except (FileNotFoundError, ProcessLookupError):
         return
     except OSError as error:
-        raise DriverError(f"{mount.path} cannot be unmounted: {error.strerror}") from None
+        raise DriverError(f"Failed to unmount {mount.path}: {error.strerror}") from None
 
 
 def _take(init: Process, mount: Mount) -> None:
@@ -114,16 +129,18 @@ def _take(init: Process, mount: Mount) -> None:
     with root_of(init) as root, root.at(str(path.parent)) as parent:
         _inside(init, lambda: _unmount(parent, path.name))
         if mount.owns_target:
-            with suppress(DriverError):  # Whose it is cannot be told any more: it stays.
+            with suppress(DriverError):  # The owner cannot be determined, so keep it.
                 _remove_target(parent, path.name, to_host(idmap_of(init), 0, 0)[0])
 
 
 def _remove_target(parent: int, name: str, owner: int) -> None:
-    """Removes an empty mount point that belongs to the container's root. The directory may be another one by now, such
-    as one of the host's in which root inside may delete nothing."""
+    """Remove an empty mount point if container root owns it.
+
+    The parent may have been swapped for a host directory in which container root may not delete anything.
+    """
     found = os.stat(name, dir_fd=parent, follow_symlinks=False)
     if found.st_uid == owner:
-        with suppress(OSError):  # It is not empty, or a mount again.
+        with suppress(OSError):  # It is not empty, or is a mount point again.
             if stat.S_ISDIR(found.st_mode):
                 os.rmdir(name, dir_fd=parent)
             elif found.st_size == 0:
@@ -131,7 +148,7 @@ def _remove_target(parent: int, name: str, owner: int) -> None:
 
 
 def _tree(mount: Mount, init: Process | None) -> int:
-    """A detached copy of the source's mount, with the options set."""
+    """Return a detached bind mount of a mount's source with its options applied."""
     recursive = "rbind" in mount.options
     tree = detached.copy(mount.source, recursive=recursive)
     try:
@@ -149,14 +166,16 @@ def _tree(mount: Mount, init: Process | None) -> int:
 
 
 def _propagation(mount: Mount) -> tuple[str, bool]:
-    """The kind of propagation that a mount asks for, and whether for those below it as well."""
+    """Return a mount's propagation type and whether it applies recursively."""
     found = next((one for one in mount.options if one.removeprefix("r") in detached.PROPAGATION), "private")
     return found.removeprefix("r"), found.startswith("r") or "rbind" in mount.options
 
 
 def _put(tree: int, target: int, mount: Mount) -> None:
-    """Moves the detached mount to its place, and lets it propagate there: one that is unbindable cannot be moved, and
-    one that was locked has become a slave of what was shared."""
+    """Attach a detached mount, then set its propagation.
+
+    An unbindable mount cannot be moved, and locking turns a shared mount into a slave.
+    """
     detached.place(tree, target)
     propagation, whole = _propagation(mount)
     detached.propagate(tree, propagation, recursive=whole)
@@ -176,16 +195,18 @@ def _make_target(root: Root, mount: Mount) -> None:
 
 
 def _unmount(parent: int, name: str) -> None:
-    os.fchdir(parent)  # The thread's own directory: it shares none with the process any more.
+    os.fchdir(parent)  # Affects only this thread, which has unshared its working directory.
     if _libc.umount2(os.fsencode(name), _DETACH | _NO_FOLLOW):
         number = ctypes.get_errno()
-        if number != errno.EINVAL:  # It is no mount point: the container was first.
+        if number != errno.EINVAL:  # EINVAL means that the container already unmounted it.
             raise OSError(number, os.strerror(number))
 
 
 def _inside(init: Process, work: Callable[[], object]) -> None:
-    """Does `work` in the mount namespace of a process, in a thread that ends with it: no other work may be done in a
-    thread whose mounts have become the container's. Rejected: a child of the spawner (3 ms, and a protocol)."""
+    """Run `work` in a container's mount namespace, in a disposable thread that cannot be reused afterwards.
+
+    A child of the fork server would cost 3 ms and need a protocol.
+    """
     failures: list[OSError] = []
 
     def enter() -> None:
@@ -204,8 +225,10 @@ def _inside(init: Process, work: Callable[[], object]) -> None:
 
 
 def _enter(namespace: int) -> None:
-    """Takes this thread into a mount namespace, with the root directory that it had: Python would import from the
-    container's, should it have to print a warning here."""
+    """Move this thread into a mount namespace but keep its root directory.
+
+    Otherwise Python could import modules from the container, for example to print a warning.
+    """
     home = os.open("/", os.O_PATH | os.O_CLOEXEC)
     try:
         if _libc.unshare(_CLONE_FS) or _libc.setns(namespace, _CLONE_NEWNS):

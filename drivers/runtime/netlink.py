@@ -1,8 +1,8 @@
-"""Reads the interfaces of a network namespace by one netlink dump each of links and addresses, sets a filter, and
-moves and resets an interface.
+"""Minimal rtnetlink client to list, filter, move and reset network interfaces.
 
-Owns the binary format; refuses everything else (pyroute2's IPRoute took 16 ms for what takes 0.2 here, and keeps
-the namespace). Entering a namespace concerns the calling thread alone: call it from a worker thread."""
+pyroute2 takes 16 ms for what takes 0.2 ms here, and keeps the namespace alive. Functions work in the calling thread's
+network namespace and some switch it, so call them from a worker thread. Failures raise `OSError`.
+"""
 
 import ctypes
 import errno
@@ -21,35 +21,36 @@ _DUMP, _DONE, _ERROR = 0x301, 3, 2
 _RTM_NEWQDISC, _RTM_NEWTFILTER, _RTM_NEWLINKPROP, _RTM_DELLINKPROP = 36, 44, 108, 109
 _ASK, _ORDER = 0x1, 0x5
 _REPLACE = 0x505
-"""A request that is answered, and makes something or replaces it."""
+"""NLM_F_REQUEST, NLM_F_ACK, NLM_F_CREATE and NLM_F_REPLACE."""
 _INGRESS, _INGRESS_PARENT, _ETH_P_ALL = 0xFFFF0000, 0xFFFFFFF1, 3
 _TCA_KIND, _TCA_OPTIONS, _TCA_BPF_OPS_LEN, _TCA_BPF_OPS, _TCA_BPF_FLAGS, _DIRECT_ACTION = 1, 2, 4, 5, 8, 1
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_MASTER, _IFLA_STATS64 = 1, 3, 4, 5, 10, 23
 _IFLA_EXT_MASK, _IFLA_PROP_LIST, _IFLA_ALT_IFNAME, _HAS_PARTS = 29, 52, 53, 0x8000
 _IFLA_IFALIAS, _IFLA_NET_NS_FD, _IFLA_NEW_IFINDEX = 20, 28, 49
 _SETTINGS = (2, 13, 17, _IFLA_IFALIAS, 27, 39, 40, 41, 58, 63, 64)
-"""Broadcast address, length of the queue, mode, alias, group, protodown, and the limits of GSO and GRO."""
+"""Link attributes to save: broadcast address, queue length, link mode, alias, group, protodown, and GSO and GRO limits.
+"""
 _FLAGS = 0xF3A4
-"""Those that can be set, such as NOARP and PROMISC, without UP."""
+"""The settable interface flags, such as NOARP and PROMISC, except UP."""
 _IFA_ADDRESS, _IFA_LOCAL = 1, 2
 _IFF_UP, _IFF_BROADCAST, _IFF_LOOPBACK, _IFF_POINTOPOINT = 0x1, 0x2, 0x8, 0x10
 _NESTED = 0x3FFF
 _CLONE_NEWNET = 0x40000000
 _SCOPES = {0: "global", 200: "global", 253: "link", 254: "local"}
 _MOST = 4096
-"""Interfaces, and addresses, that are read of a container: its root can have millions, and whoever lists containers
-would wait for each."""
+"""Maximum interfaces, and addresses, to read per container. It could create millions and stall container listings."""
 WHOLE = 1 << 31
-"""An `ext_mask` that asks for nothing more. Without any the kernel ends a list before the first interface that takes
-more than a page or a few, as one does to which root in a container has given further names."""
+"""An `ext_mask` that requests nothing extra. Without any mask, the kernel ends a dump at the first interface that needs
+more than a few pages, such as one with many alternative names.
+"""
 _LONGEST = 1 << 17
-"""Bytes of one answer: the further names of an interface take up to half of that."""
+"""Receive buffer size in bytes. An interface's alternative names can take half of it."""
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 @dataclass
 class Address:
-    """`family` inet or inet6; `netmask` is the prefix length; `scope` global, link or local."""
+    """An IP address. `family` is inet or inet6, `netmask` the prefix length, and `scope` global, link or local."""
 
     family: str
     address: str
@@ -59,8 +60,12 @@ class Address:
 
 @dataclass
 class Interface:
-    """One interface as LXD shows it. `peer`: interface number of the other end in its own namespace, 0 if none.
-    `master`: that of the bridge that it is in, 0 if none."""
+    """A network interface as LXD reports it.
+
+    Attributes:
+        peer: Index of the peer interface in its own namespace, or 0.
+        master: Index of the bridge that the interface is attached to, or 0.
+    """
 
     name: str
     hwaddr: str
@@ -77,12 +82,14 @@ class Interface:
 
 
 class Kernel(socket.socket):
-    """A socket in the network namespace of the calling thread, whose `recvfrom` hears the kernel alone. Root in a
-    container may send to each socket in its network, and could answer in the kernel's place."""
+    """An rtnetlink socket in the calling thread's network namespace that receives only from the kernel.
+
+    Container root can send to any netlink socket in its namespace and could forge replies.
+    """
 
     def __init__(self) -> None:
         super().__init__(socket.AF_NETLINK, socket.SOCK_DGRAM, socket.NETLINK_ROUTE)
-        self.connect((0, 0))  # Others are refused once this returns, but it has its number a moment before.
+        self.connect((0, 0))  # Rejects other senders from now on, but the socket is bound a moment earlier.
 
     def recvfrom(self, size: int, flags: int = 0, /) -> tuple[bytes, Any]:
         while True:
@@ -92,7 +99,7 @@ class Kernel(socket.socket):
 
 
 def interfaces_of(namespace: str) -> list[Interface]:
-    """The interfaces in a network namespace, by its file; the first ones if there are very many. OSError."""
+    """Return the interfaces of the network namespace at a path, up to a fixed maximum."""
     with network_namespace(namespace):
         links, addresses = Kernel(), Kernel()
     with links, addresses:
@@ -100,14 +107,16 @@ def interfaces_of(namespace: str) -> list[Interface]:
 
 
 def own_interfaces() -> dict[str, Interface]:
-    """The interfaces of the daemon's own network namespace, by name."""
+    """Return the interfaces of the daemon's network namespace, by name."""
     with Kernel() as links, Kernel() as addresses:
         return {found.name: found for found in _read(links, addresses)}
 
 
 def filter_incoming(index: int, steps: Sequence[bytes]) -> None:
-    """Makes a program of classic BPF the first filter of what comes from an interface of the daemon's own network
-    namespace; what it returns is what happens to a frame. pyroute2 has no word for such a program. OSError."""
+    """Install a classic BPF program as the first tc ingress filter of a host interface.
+
+    Its return value is the tc action. pyroute2 does not support classic BPF here.
+    """
     program = attribute(_TCA_BPF_OPS_LEN, struct.pack("=H", len(steps))) + attribute(_TCA_BPF_OPS, b"".join(steps))
     options = attribute(_TCA_OPTIONS, program + attribute(_TCA_BPF_FLAGS, struct.pack("=I", _DIRECT_ACTION)))
     queue = struct.pack("=4xiIII", index, _INGRESS, _INGRESS_PARENT, 0)
@@ -118,19 +127,18 @@ def filter_incoming(index: int, steps: Sequence[bytes]) -> None:
 
 
 def further_names(index: int) -> list[bytes]:
-    """What else an interface is called (`altname`). OSError. This and the following work in the network namespace of
-    the calling thread."""
+    """Return an interface's alternative names (`altname`)."""
     return [name.rstrip(b"\0") for _kind, name in _attributes(_link(index)[1].get(_IFLA_PROP_LIST, b""), 0)]
 
 
 def remove_names(index: int, kept: Sequence[bytes] = ()) -> None:
-    """Takes its further names away, but for some. OSError."""
+    """Remove an interface's alternative names, except those in `kept`."""
     for name in set(further_names(index)) - set(kept):
         _order(_RTM_DELLINKPROP, index, _further_name(name))
 
 
 def add_name(index: int, name: bytes) -> None:
-    """Gives it a further name. OSError."""
+    """Add an alternative name to an interface."""
     _order(_RTM_NEWLINKPROP, index, _further_name(name))
 
 
@@ -139,20 +147,20 @@ def _further_name(name: bytes) -> bytes:
 
 
 def settings(index: int) -> bytes:
-    """Its flags and `_SETTINGS`, which the kernel leaves to it wherever it goes. OSError."""
+    """Serialize an interface's flags and the attributes that persist across namespace moves."""
     flags, link = _link(index)
     return struct.pack("=I", flags) + b"".join(attribute(kind, link[kind]) for kind in _SETTINGS if kind in link)
 
 
 def apply_settings(index: int, noted: bytes) -> None:
-    """Gives it what `settings` has returned; nothing for none. OSError."""
+    """Restore an interface's flags and attributes from the result of `settings`. Does nothing if that is empty."""
     if noted:
         (flags,) = struct.unpack_from("=I", noted)
         _order(_RTM_NEWLINK, index, _changes(index, dict(_attributes(noted, 4))), flags, _FLAGS)
 
 
 def reset(index: int, name: str, hwaddr: str = "", mtu: int = 0, *, is_up: bool = False) -> None:
-    """Gives it a name, and an address and MTU unless they are empty. It is down meanwhile if any differs. OSError."""
+    """Set an interface's name, up state and, if given, MAC address and MTU. It is taken down while any of them changes."""
     wanted = {_IFLA_IFNAME: os.fsencode(name) + b"\0"}
     if hwaddr:
         wanted[_IFLA_ADDRESS] = bytes.fromhex(hwaddr.replace(":", ""))
@@ -164,8 +172,12 @@ def reset(index: int, name: str, hwaddr: str = "", mtu: int = 0, *, is_up: bool 
 
 
 def move(index: int, namespace: int, name: str, number: int = 0) -> None:
-    """Moves it into the network namespace of a descriptor, where it is down and has a name, and a `number` if one is
-    given and free there. OSError."""
+    """Move an interface into another network namespace and rename it. It arrives down.
+
+    Args:
+        namespace: Descriptor of the target namespace.
+        number: Preferred interface index, used if it is free there.
+    """
     where = attribute(_IFLA_NET_NS_FD, struct.pack("=I", namespace)) + attribute(_IFLA_IFNAME, name.encode() + b"\0")
     wish = attribute(_IFLA_NEW_IFINDEX, struct.pack("=i", number)) if number else b""
     try:
@@ -177,13 +189,13 @@ def move(index: int, namespace: int, name: str, number: int = 0) -> None:
 
 
 def _changes(index: int, wanted: dict[int, bytes]) -> bytes:
-    """Drivers refuse what they do not know, even as it is."""
+    """Encode only the attributes that differ. Drivers reject unsupported attributes even if the value is unchanged."""
     _flags, link = _link(index)
     return b"".join(attribute(kind, value) for kind, value in wanted.items() if link.get(kind) != value)
 
 
 def _link(index: int) -> tuple[int, dict[int, bytes]]:
-    """Its flags and attributes, with the alias as the kernel takes it."""
+    """Return an interface's flags and attributes, with the alias in the form that the kernel accepts."""
     with Kernel() as kernel:
         body = _ask(kernel, _RTM_GETLINK, _ASK, struct.pack("=4xi8x", index))
     link = dict(_attributes(body, 16))
@@ -196,7 +208,7 @@ def _order(kind: int, index: int, attributes: bytes, flags: int = 0, mask: int =
 
 
 def _ask(kernel: Kernel, kind: int, flags: int, body: bytes) -> bytes:
-    """The body of the one answer. OSError."""
+    """Send a netlink request and return the body of its single reply."""
     kernel.send(struct.pack("=IHHII", 16 + len(body), kind, flags, 1, 0) + body)
     data, _ = kernel.recvfrom(_LONGEST)
     found, number = struct.unpack_from("=4xH10xi", data)
@@ -206,14 +218,17 @@ def _ask(kernel: Kernel, kind: int, flags: int, body: bytes) -> bytes:
 
 
 def attribute(kind: int, value: bytes) -> bytes:
-    """One part of a request."""
+    """Encode one netlink attribute, with padding."""
     return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
 
 
 @contextmanager
 def network_namespace(path: str) -> Iterator[None]:
-    """The calling thread is in a network namespace while the block runs, by its file (`/proc/4711/ns/net`). OSError
-    when it has gone."""
+    """Move the calling thread into a network namespace, such as `/proc/4711/ns/net`, during the `with` block.
+
+    Raises:
+        OSError: The namespace no longer exists.
+    """
     home = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
         target = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -231,7 +246,7 @@ def network_namespace(path: str) -> Iterator[None]:
 
 @contextmanager
 def empty_network() -> Iterator[int]:
-    """The calling thread is in a new network namespace, which ends with the block; gives its descriptor. OSError."""
+    """Move the calling thread into a new, temporary network namespace and yield its descriptor."""
     with network_namespace("/proc/thread-self/ns/net"):
         _check(_libc.unshare(_CLONE_NEWNET))
         with open("/proc/thread-self/ns/net") as made:
@@ -249,7 +264,7 @@ def _check(failed: int) -> None:
 
 
 def _read(links: Kernel, addresses: Kernel, most: int | None = None) -> list[Interface]:
-    """By a socket for each question: one that was not heard to its end answers no other."""
+    """Dump links and addresses on separate sockets, since a partly read dump blocks further requests."""
     found: dict[int, Interface] = {}
     every = bytes(16) + attribute(_IFLA_EXT_MASK, struct.pack("=I", WHOLE))
     for body in islice(_dump(links, _RTM_GETLINK, every, _RTM_NEWLINK), most):
@@ -261,13 +276,13 @@ def _read(links: Kernel, addresses: Kernel, most: int | None = None) -> list[Int
         raw = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)
         if index in found and raw and family in (socket.AF_INET, socket.AF_INET6):
             word = "inet" if family == socket.AF_INET else "inet6"
-            text = str(ipaddress.ip_address(raw))  # Not inet_ntop: pysyncobj puts one for Windows in its place.
+            text = str(ipaddress.ip_address(raw))  # Not inet_ntop, which pysyncobj replaces with a Windows version.
             found[index].addresses.append(Address(word, text, str(prefix), _SCOPES.get(scope, "global")))
     return list(found.values())
 
 
 def _dump(query: Kernel, kind: int, header: bytes, answer: int) -> Iterator[bytes]:
-    """The bodies of all messages that answer a dump request."""
+    """Send a dump request and yield the body of each reply."""
     query.send(struct.pack("=IHHII", 16 + len(header), kind, _DUMP, 1, 0) + header)
     while True:
         data, _ = query.recvfrom(_LONGEST)
@@ -314,5 +329,5 @@ def _interface(flags: int, attributes: dict[int, bytes]) -> Interface:
 
 
 def interface_names() -> dict[int, str]:
-    """The names of the daemon's own interfaces by number: a container's veth names its other end by number."""
+    """Return the host's interface names by index. A container's veth refers to its peer by index."""
     return dict(socket.if_nameindex())

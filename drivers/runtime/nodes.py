@@ -1,7 +1,8 @@
-"""Which device nodes the processes of a control group of version 2 may use.
+"""Attach a cgroup v2 BPF device filter to a restored container.
 
-For containers that are restored, since liblxc makes such rules at a start alone. They stay with the group: a device
-that is plugged later can be used from the next start on."""
+liblxc installs its filter only on a normal start. This one stays attached, so a device that is hotplugged later is
+usable only after the next start.
+"""
 
 import os
 import struct
@@ -10,15 +11,15 @@ from collections.abc import Iterable, Iterator
 from lxdnode.drivers.host.programs import ask, load, step
 
 _ATTACH, _KIND, _PLACE, _AMONG_OTHERS = 8, 15, 6, 2
-"""linux/bpf.h: BPF_PROG_ATTACH, BPF_PROG_TYPE_CGROUP_DEVICE, BPF_CGROUP_DEVICE and BPF_F_ALLOW_MULTI."""
+"""From linux/bpf.h: BPF_PROG_ATTACH, BPF_PROG_TYPE_CGROUP_DEVICE, BPF_CGROUP_DEVICE and BPF_F_ALLOW_MULTI."""
 _TYPES = {"b": 1, "c": 2}
 _ACCESS = {"m": 1, "r": 2, "w": 4}
 _TYPE, _WANTED, _MAJOR, _MINOR, _REST = 2, 3, 4, 5, 0
-"""The registers that a rule looks at."""
+"""BPF registers that the rules use."""
 
 
 def restrict(group: str, rules: Iterable[str]) -> None:
-    """Lets a group use what one of the rules (`c 1:5 rwm`) allows, and nothing else. OSError."""
+    """Restrict a cgroup to the devices that rules such as `c 1:5 rwm` allow. Raises `OSError` on failure."""
     program = load(_KIND, _program(rules))
     directory = os.open(group, os.O_RDONLY | os.O_DIRECTORY)
     ask(_ATTACH, struct.pack("=IIII", directory, program, _PLACE, _AMONG_OTHERS))
@@ -26,29 +27,29 @@ def restrict(group: str, rules: Iterable[str]) -> None:
 
 def _program(rules: Iterable[str]) -> bytes:
     return b"".join([
-        step(0x61, _TYPE, 1, 0),  # The kernel gives wanted access << 16 | type, major and minor.
+        step(0x61, _TYPE, 1, 0),  # The context holds (requested access << 16 | type), major and minor.
         step(0xBC, _WANTED, _TYPE),
         step(0x54, _TYPE, value=0xFFFF),
         step(0x74, _WANTED, value=16),
         step(0x61, _MAJOR, 1, 4),
         step(0x61, _MINOR, 1, 8),
         *(part for rule in rules for part in _rule(rule)),
-        step(0xB7, 0, value=0),  # No rule has said yes.
+        step(0xB7, 0, value=0),  # No rule matched: deny.
         step(0x95),
     ])  # fmt: skip
 
 
 def _rule(rule: str) -> Iterator[bytes]:
-    """The steps that end with a yes where a rule allows what is wanted, and else lead to what follows them."""
+    """Yield BPF instructions that allow the access if a device rule permits it, and otherwise fall through."""
     kind, numbers, access = rule.split()
     major, _, minor = numbers.partition(":")
     denied = 0xFFFFFFFF & ~sum(_ACCESS[letter] for letter in access)
     wanted = [(_TYPE, _TYPES[kind]), *((at, int(one)) for at, one in ((_MAJOR, major), (_MINOR, minor)) if one != "*")]
     yield step(0xBC, _REST, _WANTED)
-    yield step(0x54, _REST, value=denied)  # What is wanted and not allowed: 0 for a yes.
+    yield step(0x54, _REST, value=denied)  # Requested access that the rule does not allow; must be 0.
     checks = [(_REST, 0), *wanted]
     for number, (register, value) in enumerate(checks):
-        # Unless it is equal, on to the next rule.
+        # If not equal, jump to the next rule.
         yield step(0x56, register, jump=len(checks) - number + 1, value=value)
     yield step(0xB7, 0, value=1)
     yield step(0x95)

@@ -1,7 +1,8 @@
-"""What CRIU is told to write the state of a container.
+"""Build the command line of `criu dump` and `criu pre-dump` for a container.
 
-liblxc's own program for it is not asked: where control groups have version 2 alone, it refuses a container that was
-restored before (liblxc 5.0, "Failed getting freezer path")."""
+`lxc-checkpoint` is not used for dumps, because on pure cgroup v2 it rejects a previously restored container (liblxc
+5.0, "Failed getting freezer path").
+"""
 
 import os
 import re
@@ -16,22 +17,20 @@ from lxdnode.drivers.runtime import outside
 from lxdnode.drivers.runtime.process import Process
 
 PARENT = "parent"
-"""The directory in a state with what was written of the memory before (precopy.py); CRIU takes from there what has not
-changed since."""
+"""Subdirectory of a checkpoint with the previous pre-dump, from which CRIU takes unchanged pages."""
 TERMINAL = "terminal"
-"""The file in a state that says which device /dev/console was."""
+"""File in a checkpoint that identifies the device that was /dev/console."""
 _ALWAYS = (
     *("--tcp-established", "--skip-in-flight", "--file-locks", "--link-remap", "--force-irmap"),
     *("--enable-external-sharing", "--enable-external-masters"),
     *("--enable-fs", "hugetlbfs", "--enable-fs", "tracefs", "--manage-cgroups=full", "-v4"),
-    *("--ghost-limit", "256M"),  # Most of a file that is deleted but open, as with LXD; CRIU's own is 1 MiB.
+    *("--ghost-limit", "256M"),  # Maximum size of a deleted-but-open file, as in LXD. CRIU's default is 1 MiB.
 )
 _BIND = re.compile(r"^lxc\.mount\.entry = \S+ (\S+) \S+ (?:\S+,)?r?bind\b", re.MULTILINE)
 
 
 class Subject(NamedTuple):
-    """A container that runs: its init, its control groups, the file with which it was started, and where
-    something of the host was mounted since."""
+    """A running container to checkpoint: its init, cgroups, LXC configuration file and hotplugged mount points."""
 
     init: Process
     groups: Groups
@@ -40,8 +39,11 @@ class Subject(NamedTuple):
 
 
 def options(action: str, subject: Subject, state: Path) -> list[str]:
-    """The words after `criu`, to `dump` or `pre-dump` a container into `state`, a directory that is made if need be.
-    Blocks. OSError when it has ended."""
+    """Create the checkpoint directory `state` and return CRIU's arguments for `dump` or `pre-dump`. Blocks.
+
+    Raises:
+        OSError: The container has stopped.
+    """
     subject.init.check()
     state.mkdir(mode=0o700, parents=True, exist_ok=True)
     freezer, root = subject.groups.freezer
@@ -57,8 +59,11 @@ def options(action: str, subject: Subject, state: Path) -> list[str]:
 
 
 def _names(subject: Subject) -> Iterator[str]:
-    """The mounts that are the host's, by their places. CRIU is not to guess them (`--ext-mount-map auto`): it takes
-    those for the host's that the container has made of its own files, or of a read-only disk."""
+    """Yield the mount points of the container's external (host) mounts.
+
+    `--ext-mount-map auto` is avoided, because it also matches the container's bind mounts of its own files or of a
+    read-only disk.
+    """
     for target in _BIND.findall(subject.configuration.read_text()):
         yield re.sub(r"\\(\d{3})", lambda found: chr(int(found[1], 8)), target)
     yield from (path.strip("/") for path in subject.added)
@@ -67,7 +72,7 @@ def _names(subject: Subject) -> Iterator[str]:
 
 
 def _console(pid: int, state: Path) -> list[str]:
-    """Its terminal is the host's."""
+    """Record the console's device in the checkpoint and return the CRIU options that mark it as external."""
     status = os.lstat(f"/proc/{pid}/root/dev/console")
     if not stat.S_ISCHR(status.st_mode):
         return []

@@ -1,8 +1,8 @@
-"""The host's ends of the pipes and terminals of commands in containers.
+"""The host's ends of the pipes and PTYs of commands that run in containers.
 
-Owns that only threads of the container work on them (`reach.py`). A process inside can write from memory that lies in a
-file which it serves itself: the kernel holds the lock of the pipe or terminal until it has that memory. Who reads or
-closes the other end waits, and no signal ends that. Refuses to know what goes through."""
+All I/O runs in the container's worker threads. A container process can write from memory backed by its own FUSE file
+system and so hold the pipe's lock indefinitely. Reading or closing the other end then blocks uninterruptibly.
+"""
 
 import errno
 import os
@@ -20,16 +20,15 @@ T = TypeVar("T")
 
 
 class _Held:
-    """A descriptor on which threads work that nobody may wait for any more. Closed once the last of them is done: its
-    number may be another file's then."""
+    """A reference-counted descriptor. It stays open while abandoned threads use it, so its number cannot be reused."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._lock = Lock()
-        self._users = 1  # Who has not closed it.
+        self._users = 1  # The owner's reference.
 
     def use(self, work: Callable[..., T], *arguments: object) -> T:
-        """Does `work` on it. OSError, also when it is closed."""
+        """Call `work` with the descriptor, or raise `OSError` if it is closed."""
         with self._lock:
             if not self._users:
                 raise OSError(errno.EBADF, os.strerror(errno.EBADF))
@@ -40,7 +39,7 @@ class _Held:
             self.close()
 
     def close(self) -> None:
-        """Ends one use."""
+        """Release one reference, and close the descriptor with the last."""
         with self._lock:
             self._users -= 1
             is_last = not self._users
@@ -49,10 +48,11 @@ class _Held:
 
 
 class End:
-    """One of them, closed at the end of an `async with` block. After `finish` it gives what is there already, and then
-    the end: a background process that keeps the pipe open does not hold the client (spec/containers.md 5).
+    """The host's end of a command's pipe or PTY. Use as an async context manager.
 
-    Methods raise DriverError when a process inside holds it."""
+    After `finish`, reads return the buffered data and then EOF, so that a background process that keeps the pipe open
+    does not block the client. Methods raise `DriverError` if a container process blocks them.
+    """
 
     def __init__(self, container: Hashable, descriptor: int) -> None:
         os.set_blocking(descriptor, False)
@@ -63,13 +63,13 @@ class End:
         self._waiting: trio.CancelScope | None = None
 
     def finish(self) -> None:
-        """The command has ended: nothing more is waited for."""
+        """Signal that the command has exited, so that reads no longer wait for more data."""
         self._finished = True
         if self._waiting is not None:
             self._waiting.cancel()
 
     async def receive_some(self, most: int = 65536) -> bytes:
-        """The next bytes; b"" at the end. A terminal whose last user has gone ends with EIO."""
+        """Read up to `most` bytes, or b"" at EOF. EIO from a PTY whose other end is closed counts as EOF."""
         while True:
             if not self._finished:
                 with trio.CancelScope() as self._waiting:
@@ -85,7 +85,7 @@ class End:
                 return b""
 
     async def send_all(self, data: bytes) -> None:
-        """Writes bytes. trio.BrokenResourceError when nobody reads them any more."""
+        """Write all of `data`, or raise `trio.BrokenResourceError` if the reader has closed its end."""
         left = memoryview(data)
         while left:
             await trio.lowlevel.wait_writable(self._descriptor)
@@ -96,11 +96,11 @@ class End:
                     raise trio.BrokenResourceError(str(error)) from error
 
     async def resize(self, width: int, height: int) -> None:
-        """Sets the size of a terminal (`terminal.resize`)."""
+        """Set the PTY's window size."""
         await reach(self._container, self._held.use, terminal.resize, width, height)
 
     async def aclose(self) -> None:
-        """Closes it; nothing when it is closed already."""
+        """Close the descriptor if it is still open."""
         descriptor, self._descriptor = self._descriptor, -1
         if descriptor >= 0:
             trio.lowlevel.notify_closing(descriptor)
@@ -114,10 +114,9 @@ class End:
 
 
 def _read(descriptor: int, most: int) -> bytes:
-    """All that is there, up to `most` bytes: a terminal gives 4 KiB at a time, and a turn of a thread costs more than
-    to read them. OSError."""
+    """Read all available data, up to `most` bytes. A PTY returns 4 KiB per read, less than a thread hop is worth."""
     data = os.read(descriptor, most)
-    with suppress(OSError):  # There is no more now, or the end: the next read says which.
+    with suppress(OSError):  # No more data, or EOF. The next read reports which.
         while len(data) < most and (more := os.read(descriptor, most - len(data))):
             data += more
     return data

@@ -1,6 +1,4 @@
-"""The memory of a container, written in rounds while it runs, so that little is left for its last dump.
-
-Owns where the rounds lie, and when they end; refuses to know what a container moves for."""
+"""Pre-copy a running container's memory in rounds (`criu pre-dump`), so that the final dump is small."""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -15,25 +13,28 @@ from lxdnode.drivers.runtime.spawning import Spawner
 
 _NEXT = "next"
 _MOST = 99
-"""Rounds at most, whatever is wanted: they lie in each other."""
+"""Hard limit on rounds, because their directories are nested."""
 
 
 class Rounds(NamedTuple):
-    """When the rounds end: after `most`, or when more than `goal` percent of the memory had not changed."""
+    """When to stop pre-copying: after `most` rounds, or once more than `goal` percent of the memory is unchanged."""
 
     goal: int
     most: int
 
 
 async def write(spawner: Spawner, subject: Subject, state: Path, rounds: Rounds) -> list[Pages]:
-    """Writes the memory of a container below `state`, where its dump will lie, and returns what each round wrote.
-    DriverError with CRIU's words; the container runs on."""
+    """Pre-dump a running container into the checkpoint directory `state`, and return each round's page counts.
+
+    Raises:
+        DriverError: CRIU failed. The container keeps running.
+    """
     done: list[Pages] = []
     current, kept = state / _NEXT, state / PARENT
     while len(done) < min(rounds.most, _MOST) and (not done or done[-1].unchanged <= rounds.goal):
         current.mkdir(parents=True)
         if done:
-            await trio.Path(kept).rename(current / PARENT)  # It may wait: see `Dir.rename_volume`.
+            await trio.Path(kept).rename(current / PARENT)  # A rename can block; see `Dir.rename_volume`.
         arguments = await trio.to_thread.run_sync(options, "pre-dump", subject, current)
         try:
             await spawner.ask("predump", arguments=arguments)

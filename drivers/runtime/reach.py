@@ -1,8 +1,8 @@
-"""Work with what a running container has a hand in, and may never let go of: its root can mount a file system that does
-not answer.
+"""Run calls that a container can block indefinitely in per-container worker threads, with a timeout.
 
-Owns the threads that wait for them, a few for each container, so that one cannot take those of the others and of the
-daemon; refuses to open anything (`files.py` does)."""
+Container root can mount a file system that never responds. Each container has its own small thread limit, so that it
+cannot starve other containers or the daemon.
+"""
 
 import os
 from collections.abc import Callable, Hashable, Sequence
@@ -16,37 +16,47 @@ import trio
 from lxdnode.drivers.errors import DriverError
 
 _MOST = 8
-"""Threads for one container."""
+"""Maximum worker threads per container."""
 _PATIENCE = 30.0
-"""Seconds."""
+"""Seconds to wait for a blocking call."""
 _threads: dict[Hashable, trio.CapacityLimiter] = {}
 T = TypeVar("T")
 
 
 def threads(container: Hashable) -> trio.CapacityLimiter:
-    """Those of one container, whatever names it."""
+    """Return the thread limiter of a container, which may be identified by any hashable key."""
     for idle in [other for other, limiter in _threads.items() if not limiter.borrowed_tokens and other != container]:
         del _threads[idle]
     return _threads.setdefault(container, trio.CapacityLimiter(_MOST))
 
 
 async def reach(container: Hashable, work: Callable[..., T], *arguments: object) -> T:
-    """Does `work` in one of them. DriverError when it has not ended in half a minute: then it goes on alone, so it must
-    not use what the caller closes."""
+    """Run a blocking call in a worker thread, limited per container, and return its result.
+
+    Args:
+        container: Key that selects the container's thread limiter.
+
+    Raises:
+        DriverError: The call took more than 30 seconds. Its thread keeps running, so `work` must not use descriptors
+            that the caller closes.
+    """
     with trio.move_on_after(_PATIENCE):
         return await trio.to_thread.run_sync(work, *arguments, abandon_on_cancel=True, limiter=threads(container))
-    raise DriverError(f"The container has not answered in {_PATIENCE:g} seconds")
+    raise DriverError(f"The container did not respond within {_PATIENCE:g} seconds")
 
 
 async def open_files(container: Hashable, work: Callable[[], T], descriptors: Callable[[T], Sequence[int]]) -> T:
-    """As `reach`, for `work` whose result has new `descriptors`. They are closed when nobody waits any more."""
+    """Run a blocking call that opens descriptors in a container's worker thread.
+
+    If the caller times out or is cancelled, the descriptors that `descriptors` extracts from the result are closed.
+    """
     opened: Future[T] = Future()
 
     def hand_over() -> None:
         result = work()
         try:
             opened.set_result(result)
-        except InvalidStateError:  # It was cancelled.
+        except InvalidStateError:  # The caller is no longer waiting.
             _close_all(descriptors(result))
 
     try:
@@ -59,7 +69,7 @@ async def open_files(container: Hashable, work: Callable[[], T], descriptors: Ca
 
 
 async def close(container: Hashable, *descriptors: int) -> None:
-    """Closes files, pipes or terminals that it has a hand in, see `let_go`."""
+    """Close descriptors in a container's worker thread, since the container can make `close` block."""
     await let_go(container, partial(_close_all, descriptors))
 
 
@@ -69,12 +79,14 @@ def _close_all(descriptors: Sequence[int]) -> None:
 
 
 async def let_go(container: Hashable, work: Callable[[], None]) -> None:
-    """Does `work`, which closes something, in one of them, also for who is cancelled. The kernel may wait for the
-    container's answer: nobody waits for longer than half a minute, but it is done once a thread is free."""
+    """Run a cleanup call in a container's worker thread, shielded from cancellation.
+
+    The caller waits at most 30 seconds, but the call still runs once a thread is free.
+    """
     done = trio.Event()
 
     async def wait() -> None:
-        with suppress(OSError):  # It is closed all the same.
+        with suppress(OSError):  # The descriptor is closed even on error.
             await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=threads(container))
         done.set()
 

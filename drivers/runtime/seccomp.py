@@ -14,7 +14,7 @@ _ALIASES = {
     "deny_compat": "blacklist_compat",
     "deny_default": "blacklist_default",
 }
-"""Each key with its name before LXD 4.4."""
+"""Maps each key to its name before LXD 4.4."""
 
 _DEFAULT_POLICY = """\
 reject_force_umount
@@ -29,23 +29,24 @@ ioctl errno 25 [1,0x5000940e,SCMP_CMP_MASKED_EQ,0xffffffff]
 ioctl errno 25 [1,0x50009417,SCMP_CMP_MASKED_EQ,0xffffffff]
 ioctl errno 25 [1,0x50009418,SCMP_CMP_MASKED_EQ,0xffffffff]
 """
-"""What LXD denies, and the four ways to create a btrfs subvolume, whose contents no quota would count."""
+"""LXD's default deny list, plus the four ioctls that create btrfs subvolumes, whose contents would escape quotas."""
 
 _COMPAT_CALLS = """
     _llseek _newselect fadvise64_64 fcntl64 fstat64 fstatat64 fstatfs64 ftruncate64 io_pgetevents_time64 ipc lstat64
     mmap2 ppoll_time64 pselect6_time64 readdir recvmmsg_time64 rt_sigtimedwait_time64 sendfile64 sigaction signal
     sigpending sigprocmask sigreturn socketcall stat64 statfs64 truncate64 ugetrlimit
 """.split()
-"""Calls that only the 32-bit ABI (i386 or arm) of the `_COMPAT_ARCHITECTURES` has.
+"""System calls that exist only in the 32-bit ABI (i386 or arm) of the `_COMPAT_ARCHITECTURES`.
 
-liblxc applies each rule to every ABI, whatever section it is in, so a shared call cannot be denied for just one.
-LXD lists kernel function names (`compat_sys_ioctl`) instead. libseccomp does not know those, so they deny nothing."""
+liblxc applies each rule to every ABI, whatever its section, so a shared call cannot be denied for just one. LXD lists
+kernel function names (`compat_sys_ioctl`) instead, which libseccomp does not know, so they deny nothing.
+"""
 _COMPAT_ARCHITECTURES = ("x86_64", "aarch64")
 _UNKNOWN_CALL = -1
 
 
 def key_in_use(config: Mapping[str, str], name: str) -> str:
-    """Return the full key for `allow`, `deny`, `deny_compat` or `deny_default`: the old name if that one is set."""
+    """Return the full key name for `allow`, `deny`, `deny_compat` or `deny_default`, or its legacy name if that is set."""
     old = _PREFIX + _ALIASES[name]
     return old if config.get(old) else _PREFIX + name
 
@@ -55,10 +56,10 @@ def _value(config: Mapping[str, str], name: str) -> str:
 
 
 def validate(config: Mapping[str, str]) -> None:
-    """Check that the seccomp keys do not contradict each other.
+    """Check that a container's seccomp keys do not contradict each other.
 
     Raises:
-        InvalidKey: With LXD's message.
+        InvalidKey: Mutually exclusive keys are set.
     """
     for new, old in _ALIASES.items():
         if config.get(_PREFIX + new) and config.get(_PREFIX + old):
@@ -108,7 +109,7 @@ def _compat_rules(key: str, architecture: str) -> str:
 
 
 def _check_names(key: str, rules: str) -> None:
-    """Refuse names that liblxc would skip, which would leave a misspelled call allowed."""
+    """Reject unknown system call names. liblxc would skip them, leaving a misspelled call allowed."""
     for line in rules.splitlines():
         name = line.strip().partition(" ")[0]
         if not name or name.startswith(("#", "[")) or name == "reject_force_umount":

@@ -1,6 +1,4 @@
-"""The daemon's side of the spawner: keeps one alive and sends it requests.
-
-Owns the spawner's process and the channels to its children; refuses to know what a request means."""
+"""Client of the liblxc fork server: keeps it running and sends it requests."""
 
 import importlib.util
 import marshal
@@ -19,13 +17,14 @@ from lxdnode.drivers.errors import DriverError
 
 _START = "import sys; sys.path += sys.argv[1:]; from lxdnode.drivers.runtime.spawner import main; main()"
 _RESTART_PAUSE = 0.5
-"""Seconds between a spawner's death and the next one: one that dies at once must not take a processor."""
+"""Seconds before restarting the fork server, so that a crash loop does not occupy a CPU."""
 
 
 class Spawner:
-    """A spawner that lives as long as the block of `open_spawner`, started again when it dies.
+    """Connection to the liblxc fork server, which is restarted if it dies.
 
-    Containers and commands are no children of it: they survive its end and the daemon's."""
+    Containers and commands are not its children, so they outlive both it and the daemon.
+    """
 
     def __init__(self) -> None:
         self._socket: trio.socket.SocketType | None = None
@@ -36,10 +35,10 @@ class Spawner:
         while True:
             ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             with theirs, open(_interposer(), "rb") as interposer:  # noqa: ASYNC230 - once per spawner
-                # Isolated and without `site`, whose imports each fork would copy (see spawner.py).
+                # Isolated mode and no `site`, whose imports every fork would copy.
                 command = [sys.executable, "-I", "-S", "-c", _START, *_directories()]
-                # In a session of its own: a command could open the terminal of who started the daemon as /dev/tty,
-                # and type there. Of our environment it needs what finds liblxc's programs and hooks' tools.
+                # Use a new session, or a command could open the daemon's terminal as /dev/tty and inject input. PATH is
+                # passed so that liblxc's programs and the hooks' commands are found.
                 environment = {
                     "PATH": os.environ.get("PATH") or os.defpath,
                     # By descriptor, because LD_PRELOAD cannot express a path that contains a space or a colon.
@@ -61,19 +60,23 @@ class Spawner:
                 await process.wait()
             finally:
                 self._ready = trio.Event()
-                self._socket.close()  # Its end, when it is not that already.
+                self._socket.close()  # Makes the fork server exit if it is still running.
                 with trio.CancelScope(shield=True):
                     await process.wait()
             await trio.sleep(_RESTART_PAUSE)
 
     async def ask(self, action: str, *descriptors: int, **fields: Any) -> str:
-        """One request with one answer. DriverError with liblxc's words, or when the child went without one."""
+        """Send a request to the fork server and return its single reply.
+
+        Raises:
+            DriverError: The request failed, or its child exited without replying.
+        """
         channel, answer = await self.open(action, *descriptors, **fields)
         channel.close()
         return answer
 
     async def open(self, action: str, *descriptors: int, **fields: Any) -> "tuple[Channel, str]":
-        """Sends a request; returns its first answer, and the channel on which its child sends more."""
+        """Send a request to the fork server, and return the channel for further replies along with the first reply."""
         while True:
             await self._ready.wait()
             ours, theirs = socket.socketpair()
@@ -84,24 +87,25 @@ class Spawner:
                     await self._pass(theirs.fileno(), *descriptors)
                 return channel, await channel.receive()
             except (BrokenPipeError, ConnectionResetError, trio.ClosedResourceError):
-                channel.close()  # The spawner ended before a child read the request: nothing was done.
+                channel.close()  # The fork server exited before the request was read, so retrying is safe.
                 await trio.sleep(_RESTART_PAUSE / 10)
             except BaseException:
                 channel.close()
                 raise
 
     async def _pass(self, *descriptors: int) -> None:
-        """Hands descriptors to the spawner."""
+        """Send file descriptors to the fork server."""
         rights = b"".join(descriptor.to_bytes(4, sys.byteorder) for descriptor in descriptors)
         if self._socket is None or self._socket.fileno() < 0:
-            raise BrokenPipeError("the spawner has just ended")
+            raise BrokenPipeError("the fork server has exited")
         await self._socket.sendmsg([b"r"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)])
 
 
 class Channel:
-    """The line to one child of the spawner: a request went out, answers come in.
+    """Connection to the fork server child that handles one request.
 
-    A plain socket: trio's gives way to other tasks at each call, also where nothing is waited for."""
+    It uses a plain socket, because trio's yields to other tasks on every call, even when it need not wait.
+    """
 
     def __init__(self, action: str, ours: socket.socket) -> None:
         self._action = action
@@ -111,14 +115,14 @@ class Channel:
         self._descriptors: deque[int] = deque()
 
     def close(self) -> None:
-        """Ends the line, and closes what came on it and was not taken."""
+        """Close the channel and any received descriptors that were not taken."""
         trio.lowlevel.notify_closing(self._socket)
         self._socket.close()
         while self._descriptors:
             socket.close(self._descriptors.popleft())
 
     async def send(self, request: dict[str, Any]) -> None:
-        """Writes the request and says that it is complete."""
+        """Send the request and shut down the socket for writing."""
         data = memoryview(marshal.dumps(request))
         while data:
             try:
@@ -128,8 +132,12 @@ class Channel:
         self._socket.shutdown(socket.SHUT_WR)
 
     async def receive(self) -> str:
-        """The value of the next answer. DriverError when it is an error, or when the child is gone;
-        ConnectionResetError when nobody has read the request."""
+        """Return the value of the next reply.
+
+        Raises:
+            DriverError: The reply is an error, or the child exited.
+            ConnectionResetError: No child read the request.
+        """
         while b"\n" not in self._buffer:
             try:
                 data, ancillary, _, _ = self._socket.recvmsg(65536, socket.CMSG_SPACE(4 * 4), socket.MSG_CMSG_CLOEXEC)
@@ -141,7 +149,7 @@ class Channel:
                     int.from_bytes(rights[i : i + 4], sys.byteorder) for i in range(0, len(rights), 4)
                 )
             if not data:
-                raise DriverError(f"the spawner's child that was asked to {self._action} went without an answer")
+                raise DriverError(f"the liblxc helper process for the {self._action} request exited without an answer")
             self._buffer += data
         line, _, self._buffer = self._buffer.partition(b"\n")
         name, _, value = line.decode().partition(" ")
@@ -150,7 +158,7 @@ class Channel:
         return value
 
     def take_descriptor(self) -> int:
-        """The first descriptor that came with an answer and was not taken; the caller closes it."""
+        """Remove and return the oldest descriptor received with a reply. The caller closes it."""
         return self._descriptors.popleft()
 
 
@@ -167,16 +175,16 @@ def _interposer() -> str:
 
 
 def _directories() -> list[str]:
-    """Where the spawner finds our package, and liblxc's binding."""
+    """Return the fork server's import paths: for this package and for the liblxc binding."""
     binding = importlib.util.find_spec("_lxc")
     if binding is None or binding.origin is None:
-        raise DriverError("the Python package lxc is not installed: no container can run")
+        raise DriverError("Cannot run containers: the Python package lxc is not installed")
     return [str(Path(__file__).parents[3]), str(Path(binding.origin).parent)]
 
 
 @asynccontextmanager
 async def open_spawner() -> AsyncIterator[Spawner]:
-    """Starts a spawner and keeps one alive; at the end of the block it goes, containers stay."""
+    """Run the liblxc fork server during the `async with` block. Containers keep running afterwards."""
     spawner = Spawner()
     async with trio.open_nursery() as nursery:
         await nursery.start(spawner._keep)

@@ -1,11 +1,12 @@
-"""The stage of a start: where liblxc finds the files of an unprivileged container. It looks for them as the container's
-root, who may enter no pool and no directory of the daemon.
+"""Temporary staging mount from which liblxc mounts an unprivileged container's root and disks during a start.
 
-Owns what others could get there meanwhile; refuses to start anything. The stage is a read-only file system in memory.
-It belongs to ids of the container that are no account's, so the container's root may pass. Whoever else has those ids
-can change nothing in it, and finds no file of the container that belongs to the host's root. Rejected: to give those
-ids a directory of the daemon, in which they could put links; and to let liblxc map the owners, which shows set-user-id
-programs as they are on the disk until then."""
+liblxc looks up the sources as container root, which cannot enter pools or the daemon's directories. The stage is a
+read-only tmpfs owned by otherwise unused IDs of the container, so container root can traverse it. Anyone else with
+those IDs cannot modify it and finds no container files owned by host root.
+
+Giving those IDs a daemon directory would let them plant symlinks. Letting liblxc do the ID mapping would expose setuid
+programs with their on-disk owners until then.
+"""
 
 import os
 from collections.abc import AsyncIterator
@@ -26,7 +27,13 @@ _ROOT = "rootfs"
 
 @asynccontextmanager
 async def staged(configuration: Configuration) -> AsyncIterator[Configuration]:
-    """The configuration that liblxc gets in the block. DriverError. A daemon that dies leaves the stage mounted."""
+    """Mount the stage during the `async with` block, and yield the configuration with its paths adjusted.
+
+    Privileged containers need no stage. If the daemon dies, the stage stays mounted.
+
+    Raises:
+        DriverError: A mount failed.
+    """
     if not configuration.idmap:
         yield configuration
         return
@@ -38,7 +45,10 @@ async def staged(configuration: Configuration) -> AsyncIterator[Configuration]:
 
 
 def clear(stage: Path) -> None:
-    """Takes a stage away. Its directory stays if a recursive disk has copied the stage while that was empty. Blocks."""
+    """Unmount and remove a staging directory. Blocks.
+
+    The directory remains if a recursive disk copied the mount while it was empty.
+    """
     with suppress(OSError):
         idmap.unmount(stage)
 
@@ -51,19 +61,22 @@ def _build(configuration: Configuration) -> Configuration:
         idmap.mount(configuration.rootfs, stage / _ROOT, _map_of_root(configuration), configuration.readonly)
         parts |= {number: _show(mount, stage / str(number), configuration.idmap) for number, mount in shown.items()}
     except OSError as error:
-        raise DriverError(f"Its files cannot be mounted in {stage}: {error.strerror}") from None
+        raise DriverError(f"Failed to mount the container's files in {stage}: {error.strerror}") from None
     return replace(configuration, rootfs=stage / _ROOT, parts=tuple(parts.values()))
 
 
 def _is_due(configuration: Configuration, mount: Mount) -> bool:
-    """Whether liblxc could not mount it from where it is. What liblxc makes read-only is not locked (mounts.py), and
-    its recursive mounts do not leave out the stages below."""
+    """Return whether a mount must go through the stage instead of being mounted directly by liblxc.
+
+    liblxc cannot reach the daemon's directories, does not lock read-only flags, and would include stages in recursive
+    mounts.
+    """
     is_kept = mount.source.is_relative_to(configuration.stopped.parent)
     return is_kept or mount.locked or _MAPPED in mount.options or "rbind" in mount.options
 
 
 def _open(configuration: Configuration, points: dict[str, bool]) -> None:
-    """Mounts the stage with empty mount points: name -> whether it is a directory."""
+    """Mount the staging tmpfs with empty mount points. `points` maps each name to whether it is a directory."""
     configuration.stage.parent.mkdir(mode=0o711, exist_ok=True)
     configuration.stage.mkdir(mode=0o700, exist_ok=True)
     with ExitStack() as opened:
@@ -75,13 +88,15 @@ def _open(configuration: Configuration, points: dict[str, bool]) -> None:
         os.chown(top, *idmap.unused_ids(configuration.idmap))
         detached.make_read_only(tree)
         detached.place(tree, configuration.stage)
-        detached.propagate(tree, "unbindable")  # No recursive disk of another container takes it along.
+        detached.propagate(tree, "unbindable")  # Keep it out of other containers' recursive disks.
 
 
 def _map_of_root(configuration: Configuration) -> idmap.IdMap:
-    """A root that has come shifted gets a map too, which has the container's ids alone and changes none. A backup can
-    bring set-user-id programs of the host's root. And through a plain mount of btrfs, root inside could remove
-    subvolumes of other volumes by their numbers."""
+    """Return the ID map with which to mount a container's root.
+
+    An already shifted root gets an identity map of the container's IDs only. That hides host-root setuid programs from
+    a backup, and keeps container root from deleting other volumes' btrfs subvolumes by ID.
+    """
     if configuration.idmapped:
         return configuration.idmap
     own = tuple(msgspec.structs.replace(entry, Nsid=entry.Hostid) for entry in configuration.idmap)
@@ -94,6 +109,7 @@ def _show(mount: Mount, target: Path, entries: idmap.IdMap) -> Part:
     else:
         with ExitStack() as opened:
             opened.callback(os.close, tree := detached.copy(mount.source, recursive=True))
-            detached.propagate(tree, "slave", recursive=True)  # The container goes on hearing of the source's mounts.
+            # The container still receives mount events from the source.
+            detached.propagate(tree, "slave", recursive=True)
             detached.place(tree, target)
     return msgspec.structs.replace(mount, source=target, options=tuple(one for one in mount.options if one != _MAPPED))

@@ -1,6 +1,7 @@
-"""What a running container uses, read from its control groups and its network namespace.
+"""Read a running container's CPU, memory and network usage from its cgroups and network namespace.
 
-Owns the files of both versions; refuses liblxc (a look through the spawner costs a fork, 3 ms; these files 0.1)."""
+Reading the files directly takes 0.1 ms, compared with 3 ms through liblxc.
+"""
 
 from dataclasses import dataclass, field
 
@@ -15,7 +16,10 @@ _MICROSECOND = 1000
 
 @dataclass(frozen=True)
 class Usage:
-    """`cpu` in ns (-1 unknown), memory in bytes, `processes` a count. Swap is 0 where the kernel does not count it."""
+    """Resource usage of a container: CPU time in nanoseconds (-1 if unknown), memory in bytes, and process count.
+
+    Swap is 0 if the kernel does not account for it.
+    """
 
     cpu: int = -1
     memory: int = 0
@@ -27,7 +31,7 @@ class Usage:
 
 
 def read(running: Running, layout: Layout) -> Usage:
-    """What a container uses now. Blocks for less than a millisecond; call it from a worker thread."""
+    """Return a container's current resource usage. Blocks briefly; call from a worker thread."""
     groups = running.groups
     memory = _memory_v1(groups) if layout.version("memory") == 1 else _memory_v2(groups)
     return Usage(
@@ -45,7 +49,7 @@ def _interfaces(init: Process) -> list[Interface]:
     try:
         with namespace_of(init, "net") as network:
             return interfaces_of(f"/proc/self/fd/{network}")
-    except (FileNotFoundError, ProcessLookupError):  # Init is ending, or its first thread has ended.
+    except (FileNotFoundError, ProcessLookupError):  # Init is exiting, or its main thread has exited.
         return []
 
 

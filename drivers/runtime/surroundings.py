@@ -1,7 +1,8 @@
-"""What containers and commands inherit from the process that starts them: the system's defaults, whoever started the
-daemon and however (`nohup`, `nice`, a script's `&`, a shell with limits of its own).
+"""Reset the process attributes that containers and commands inherit to the system defaults.
 
-Owns these defaults; refuses what liblxc sets for each container. It is part of the spawner and imports as little."""
+Signals, limits and priorities must not depend on how the daemon was started (`nohup`, `nice`, `&`, `ulimit`). Keep
+imports minimal: the fork server loads this module.
+"""
 
 import _signal as signal
 import ctypes
@@ -20,8 +21,8 @@ _LIMITS = {
     3: (8 * _MIB, _FREE),  # stack
     4: (0, _FREE),  # core
     5: (_FREE, _FREE),  # rss
-    6: (_FREE, _FREE),  # nproc, as LXD's service has it
-    7: (_MIB, _MIB),  # nofile, as LXD's service has it
+    6: (_FREE, _FREE),  # nproc, as in LXD's service unit
+    7: (_MIB, _MIB),  # nofile, as in LXD's service unit
     8: (8 * _MIB, 8 * _MIB),  # memlock
     9: (_FREE, _FREE),  # as
     10: (_FREE, _FREE),  # locks
@@ -30,7 +31,7 @@ _LIMITS = {
     14: (0, 0),  # rtprio
     15: (_FREE, _FREE),  # rttime
 }
-"""Soft and hard limit by the kernel's number. That of pending signals (11) is the kernel's own for this host."""
+"""Soft and hard limits by RLIMIT number. RLIMIT_SIGPENDING (11) keeps the kernel's value for this host."""
 _IOPRIO_SET = syscalls.number("ioprio_set")
 _PROCESS = 1
 _KEYCTL = syscalls.number("keyctl")
@@ -39,7 +40,10 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def take() -> None:
-    """Gives this process the defaults. What it may not change (a daemon in a container may not raise limits) stays."""
+    """Reset this process's signals, umask, resource limits and scheduling to the defaults.
+
+    Changes that are not permitted, such as raising limits inside a container, are skipped.
+    """
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
         signal.signal(number, signal.SIG_DFL)
@@ -55,16 +59,20 @@ def take() -> None:
 
 
 def leave_keys() -> None:
-    """Gives this process an empty session keyring, where the kernel lets it have keys. OSError when there is no room.
+    """Join a new, empty session keyring, if the kernel supports keys.
 
-    Whoever inherits one may use its keys, whatever ids he has; liblxc makes a new one only for an init that starts."""
+    An inherited keyring grants access to its keys regardless of UID, and liblxc creates a new one only for init.
+
+    Raises:
+        OSError: The key quota or memory is exhausted.
+    """
     failed = _libc.syscall(_KEYCTL, _JOIN_SESSION_KEYRING, None) < 0
     if failed and ctypes.get_errno() in (errno.EDQUOT, errno.ENOMEM):
-        raise OSError(ctypes.get_errno(), "No keyring can be made (sysctl kernel.keys)")
+        raise OSError(ctypes.get_errno(), "Failed to create a session keyring (check the kernel.keys sysctls)")
 
 
 def close_all_but(*kept: int) -> None:
-    """Closes the other descriptors of this process. Standard input, output and error stay as well."""
+    """Close all file descriptors except `kept` and the standard streams."""
     first = 3
     for descriptor in (*sorted(kept), 2**31 - 1):
         if first < descriptor:
@@ -90,6 +98,6 @@ def _use_all_processors() -> None:
 
 
 def _die_as_others() -> None:
-    """When memory runs out."""
+    """Reset the OOM score adjustment to 0."""
     with open("/proc/self/oom_score_adj", "w") as file:
         file.write("0")

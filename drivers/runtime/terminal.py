@@ -1,6 +1,4 @@
-"""Terminals of a container: made in its own devpts, so that the command finds its name under /dev/pts.
-
-Owns the ioctls; refuses to move bytes."""
+"""Create and resize PTYs in a container's own devpts, so that commands can find them under /dev/pts."""
 
 import contextlib
 import errno
@@ -23,8 +21,11 @@ _PTMX = os.makedev(5, 2)
 
 
 def open_terminal(init: Process, uid: int, gid: int) -> tuple[int, int]:
-    """The master and the slave of a new terminal in the container of an `init`, owned by the host's ids given.
-    DriverError when the container has taken away what makes them."""
+    """Create a PTY in a container, owned by the given host IDs, and return its master and slave descriptors.
+
+    Raises:
+        DriverError: The container's /dev/pts/ptmx is missing or was replaced.
+    """
     master = -1
     try:
         master = _open_maker(init)
@@ -34,13 +35,15 @@ def open_terminal(init: Process, uid: int, gid: int) -> tuple[int, int]:
     except OSError as error:
         if master >= 0:
             os.close(master)
-        raise DriverError(f"No terminal can be made in the container: /dev/pts/ptmx: {error.strerror}") from None
+        raise DriverError(f"Failed to create a terminal in the container: /dev/pts/ptmx: {error.strerror}") from None
     return master, slave
 
 
 def _open_maker(init: Process) -> int:
-    """/dev/pts/ptmx, if it is the kernel's: root inside can put anything there, and for the host to open a device is to
-    use it."""
+    """Open the container's /dev/pts/ptmx after verifying that it is genuine.
+
+    Container root can put any device there, and merely opening a device can have side effects.
+    """
     with root_of(init) as root, root.at("/dev/pts/ptmx") as found:
         if os.fstat(found).st_rdev != _PTMX or file_system(found) != _DEVPTS:
             raise OSError(errno.ENOTTY, os.strerror(errno.ENOTTY))
@@ -48,8 +51,10 @@ def _open_maker(init: Process) -> int:
 
 
 def resize(master: int, width: int, height: int) -> None:
-    """Sets the size of a terminal, whose foreground process gets a SIGWINCH; nothing when it has gone, or for a size
-    that no terminal has (0 is "not given")."""
+    """Set a terminal's size, which sends SIGWINCH to its foreground process.
+
+    Does nothing if the terminal is gone or a dimension is out of range (0 means not given).
+    """
     if not (0 < width <= _LARGEST and 0 < height <= _LARGEST):
         return
     with contextlib.suppress(OSError):

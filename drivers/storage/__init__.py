@@ -1,1 +1,1 @@
-"""Storage on this host: pools and the volumes in them, a package per driver behind one contract (`base.py`)."""
+"""Storage drivers, which manage pools and volumes on this host behind a common interface."""

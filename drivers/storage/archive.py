@@ -1,7 +1,7 @@
-"""The tarball of a backup: all below `backup/`, as LXD lays it out (spec/containers.md 12).
+"""Create, sign and extract container backup tarballs in LXD's layout (API extension `container_backup`).
 
-Owns the tools and their options, and that nothing is unpacked outside its volume; refuses to know what `index.yaml`
-and `backup.yaml` say."""
+tar runs in the sandbox, so nothing is extracted outside the target volume.
+"""
 
 import fcntl
 import hmac
@@ -25,16 +25,16 @@ HEADER = "backup/optimized_header.yaml"
 CONTAINER, SNAPSHOTS = "backup/container", "backup/snapshots"
 _ATTRIBUTES = ("--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
 _LITERALLY = ("--no-wildcards", "--no-unquote")
-"""Has tar take the names that follow as they are. That of a snapshot may have a star or a backslash."""
+"""Makes tar take the following names literally. A snapshot name may contain `*` or a backslash."""
 _DECOMPRESSORS = {"--xz": "xz", "--lzma": "xz", "--gzip": "gzip", "--bzip2": "bzip2", "--zstd": "zstd"}
 _TEXT_LIMIT = 4 << 20
-"""Bytes of a text in the tarball: it is read into memory, and whoever made the tarball chose its size."""
+"""Maximum size in bytes of a metadata file in an untrusted tarball, since it is read into memory."""
 _SIGNATURE_PREFIX = b"lxd-node backup hmac-sha256 "
 _SIGNATURE_SIZE = 512
 """The signature is one tar block after the end-of-archive marker, where tar and LXD ignore it."""
 _READ_SIZE = 1 << 20
 _LARGE_RECORDS = "--record-size=128K"
-"""Each write of tar wakes the event loop, and tar's default is 10 KiB."""
+"""Each write by tar wakes the event loop, and its default record size is only 10 KiB."""
 
 
 async def pack(
@@ -45,11 +45,19 @@ async def pack(
     compressor: str,
     key: bytes,
 ) -> None:
-    """Writes a tarball of the volume of a container, those of its snapshots by name, and `texts` by their paths in it.
-    `compressor`: see `images/compressors.py`. `key` signs the tarball: see `is_signed`.
+    """Write a signed backup tarball of a container's volume and its snapshots.
 
-    A `backup.yaml` of a volume is left out: it says what was, and `texts` what is. DriverError; `target` may be there
-    in part then."""
+    Any `backup.yaml` in the volumes is omitted, because `texts` has the current one.
+
+    Args:
+        snapshots: Snapshot volume paths by snapshot name.
+        texts: Metadata file contents by path in the tarball.
+        compressor: Compression algorithm, such as `gzip` or `none`.
+        key: HMAC key for the signature.
+
+    Raises:
+        DriverError: Packing failed. A partial `target` may remain.
+    """
     volumes = {"/container": container} | {f"/snapshots/{name}": path for name, path in snapshots.items()}
     with tempfile.TemporaryDirectory(prefix="lxd-node-") as scratch:
         _lay_out(Path(scratch), texts)
@@ -58,7 +66,12 @@ async def pack(
 
 
 def stream_of(snapshot: str, path: str = "/") -> str:
-    """Where a tarball has the stream of a snapshot, or of the container (""), or of the subvolume at a path in it."""
+    """Return the path of a send stream in an optimized backup.
+
+    Args:
+        snapshot: Snapshot name, or "" for the container itself.
+        path: Path of a nested subvolume, or "/" for the volume.
+    """
     volume = f"{SNAPSHOTS}/{snapshot}" if snapshot else CONTAINER
     inner = path.removeprefix("/").replace("-", "--").replace("/", "-")
     return f"{volume}_{inner}.bin" if inner else f"{volume}.bin"
@@ -67,15 +80,14 @@ def stream_of(snapshot: str, path: str = "/") -> str:
 async def pack_streams(
     target: Path, stage: Path, streams: Iterable[str], texts: Mapping[str, bytes], compressor: str, key: bytes
 ) -> None:
-    """Writes a tarball of `texts` and of the `streams` that lie in the directory `stage`, by their paths in it. As
-    `pack`."""
+    """Write a signed optimized backup from `texts` and the stream files in the directory `stage`. See `pack`."""
     _lay_out(stage, texts)
     argv = ("tar", "--format=posix", *_LITERALLY, "-cf", "-", "-C", "/stage", *texts, *streams)
     await _write_signed(target, argv, {"/stage": stage}, compressor, key)
 
 
 async def _write_signed(target: Path, argv: Sequence[str], reads: jail.Trees, compressor: str, key: bytes) -> None:
-    """Run the tar command `argv`, and write its output and a signature to `target` through a compressor."""
+    """Run the tar command `argv`, append a signature to its output, and compress the result into `target`."""
     compress = compressors.command(compressor) or ("cat",)
     with writing(target) as descriptor:
         async with (
@@ -126,7 +138,7 @@ def _lay_out(scratch: Path, texts: Mapping[str, bytes]) -> None:
 
 @contextmanager
 def writing(path: Path) -> Iterator[int]:
-    """The descriptor of an empty file that only root reads."""
+    """Create or truncate a root-only file and yield its descriptor."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         yield descriptor
@@ -135,7 +147,7 @@ def writing(path: Path) -> Iterator[int]:
 
 
 def _packing(volumes: list[str], texts: list[str]) -> list[str]:
-    """tar's words; volumes are named as they lie in the jail, texts as they lie in the tarball."""
+    """Return the tar command for a backup. `volumes` are paths in the sandbox, and `texts` paths in the tarball."""
     return [
         *("tar", "--format=posix", "--sort=name", "--sparse", *_ATTRIBUTES),
         *("--transform=s,^\\(container\\|snapshots\\)\\(/\\|$\\),backup/\\1\\2,S", "--anchored", *_LITERALLY),
@@ -146,11 +158,15 @@ def _packing(volumes: list[str], texts: list[str]) -> list[str]:
 
 
 async def read(archive: Path, member: str) -> bytes | None:
-    """A text of a tarball by its path in it; None when there is none. DriverError for what is no tarball."""
+    """Return the contents of a small file in a tarball, or None if it is missing.
+
+    Raises:
+        DriverError: The tarball is invalid or the file is too large.
+    """
     option = detect(archive).tar
     out = os.memfd_create("member")
     try:
-        # The limit ends tar when the text is larger; `--occurrence` ends it as soon as the text was found.
+        # The file size limit kills tar if the member is too large. `--occurrence` stops it at the first match.
         argv = ("prlimit", f"--fsize={_TEXT_LIMIT}", "tar", option, "--occurrence=1", "-O", "-xf", "/archive", member)
         await jail.run(*argv, reads={"/archive": archive}, stdout=out)
         return os.pread(out, _TEXT_LIMIT, 0)
@@ -163,13 +179,18 @@ async def read(archive: Path, member: str) -> bytes | None:
 
 
 async def inflate(archive: Path, target: Path) -> Path:
-    """The plain form of a tarball, from which each volume is then unpacked without another decompression: `target`, or
-    the tarball itself when it is plain. DriverError."""
+    """Decompress a tarball into `target` and return that path, or return `archive` if it is not compressed.
+
+    This avoids decompressing it again for each volume.
+
+    Raises:
+        DriverError: The data is corrupt or would fill the disk.
+    """
     option = detect(archive).tar
     if option not in _DECOMPRESSORS:
         return archive
     room = os.statvfs(target.parent)
-    most = room.f_bavail * room.f_frsize * 9 // 10  # A few megabytes of a stranger's can become more than any disk has.
+    most = room.f_bavail * room.f_frsize * 9 // 10  # Guard against decompression bombs.
     with writing(target) as descriptor:
         limited = ("prlimit", f"--fsize={most}")
         argv = (*limited, _DECOMPRESSORS[option], "--stdout", "--decompress", "--force", "/archive")
@@ -178,7 +199,11 @@ async def inflate(archive: Path, target: Path) -> Path:
 
 
 async def blocks(plain: Path, member: str) -> AsyncGenerator[bytes, None]:
-    """A file of a plain tarball. DriverError, perhaps after many blocks."""
+    """Stream a file from an uncompressed tarball.
+
+    Raises:
+        DriverError: Extraction failed, possibly after some blocks were yielded.
+    """
     argv = ("tar", *_LITERALLY, "--occurrence=1", "-xOf", "/archive", member)
     async with jail.running(*argv, name=f"reading {member}", reads={"/archive": plain}, stdout=subprocess.PIPE) as tool:
         async for block in stream.blocks(tool):
@@ -186,7 +211,7 @@ async def blocks(plain: Path, member: str) -> AsyncGenerator[bytes, None]:
 
 
 async def unpack(plain: Path, member: str, volume: Path) -> None:
-    """Unpacks the directory `member` of a plain tarball into a volume (a directory that exists). DriverError."""
+    """Extract the directory `member` of an uncompressed tarball into an existing volume directory."""
     depth = member.count("/") + 1
     words = ("-p", *_ATTRIBUTES, f"--strip-components={depth}", *_LITERALLY, "-C", "/volume")
     await jail.run("tar", *words, "-xf", "/archive", member, reads={"/archive": plain}, writes={"/volume": volume})

@@ -1,8 +1,8 @@
-"""The contract of storage drivers: what a pool can do on this host, with its capabilities as data.
+"""The storage driver interface, and the layout of volumes within a pool.
 
-Owns where a volume lies in a pool (spec/storage.md 4) and who may enter the pool's directory, and no storage of its
-own. A driver knows one pool by its name and configuration; it refuses to know members, users of volumes, and HTTP.
-tests/drivers/test_storage_conformance.py is the same suite for every driver."""
+A driver manages one pool on this host and declares its optional features as `Capabilities`. One conformance test suite
+runs against every driver.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
@@ -20,19 +20,22 @@ from lxdnode.drivers.storage.gauges import Gauge, of_file_system
 from lxdnode.drivers.undo import Undo
 
 POOLS = "storage-pools"
-"""The directory below the state directory in which pools are mounted, by name."""
+"""Subdirectory of the state directory in which pools are mounted by name."""
 FILES = "disks"
-"""The directory below the state directory in which the files of pools are."""
+"""Subdirectory of the state directory that holds the loop files of pools."""
 
 
 def own_file(state: Path, pool: str) -> Path:
-    """Where the file of a pool is, if it lies in one."""
+    """Return the path of a loop-backed pool's backing file."""
     return state / FILES / f"{pool}.img"
 
 
 class Kind(StrEnum):
-    """The kinds of volumes. A snapshot's name is CONTAINER/SNAPSHOT; the API shows it as a container volume. The
-    name of a snapshot of a custom volume is the id of its document."""
+    """Volume types.
+
+    A container snapshot is named CONTAINER/SNAPSHOT and appears in the API as a container volume. A custom volume
+    snapshot is named after the ID of its database record.
+    """
 
     CONTAINER = "container"
     SNAPSHOT = "snapshot"
@@ -52,12 +55,12 @@ DIRECTORIES = {
     Kind.CUSTOM: ("custom", 0o711),
     Kind.CUSTOM_SNAPSHOT: ("custom-snapshots", 0o700),
 }
-"""Kind -> (directory below the pool, its mode)."""
+"""For each volume type, its directory in the pool and that directory's mode."""
 
 
 @dataclass(frozen=True)
 class Volume:
-    """One volume of a pool. `config`: its keys (`keys.VOLUME`), as far as they count when it is made."""
+    """A volume in a pool. `config` holds the volume keys that affect its creation."""
 
     kind: Kind
     name: str
@@ -65,7 +68,7 @@ class Volume:
 
     @property
     def path(self) -> PurePath:
-        """Where it lies, relative to the pool's mount point."""
+        """The volume's path relative to the pool's mount point."""
         return PurePath(DIRECTORIES[self.kind][0], self.name)
 
     def __str__(self) -> str:
@@ -73,41 +76,47 @@ class Volume:
 
 
 STATE = "state"
-"""Where the state of a container's processes is in its volume, if it is kept."""
+"""Directory in a container's volume that holds its CRIU checkpoint, if it has one."""
 
 
 def is_directory(path: Path) -> bool:
-    """Whether a path is a directory itself, and no link to one. Nobody looks where a link leads."""
+    """Return whether a path is a real directory, without following a symlink."""
     return not path.is_symlink() and path.is_dir()
 
 
 def root_of(volume: Path) -> Path:
-    """The root file system in the volume of a container. DriverError unless it is a directory itself: whoever made an
-    image, a backup or a stream chose what is there, and a link would lead to files of the host."""
+    """Return the `rootfs` directory of a container's volume.
+
+    Raises:
+        DriverError: It is not a real directory. A symlink from an untrusted image or backup could lead to host files.
+    """
     root = volume / "rootfs"
     if not is_directory(root):
-        raise DriverError(f"{root} is no directory: the container has no root file system")
+        raise DriverError(f"The container has no root file system: {root} is not a directory")
     return root
 
 
 class Still(Protocol):
-    """Lets a container that runs stand still while its files are copied."""
+    """Freezes a running container while its files are copied."""
 
     def __call__(self) -> AbstractAsyncContextManager[None]:
-        """It stands still during the block."""
+        """Keep the container frozen during the `async with` block."""
 
     async def ended(self) -> None:
-        """Returns when it has ended: nobody changes its files any more."""
+        """Wait until the container has stopped, after which its files no longer change."""
 
 
 @dataclass(frozen=True)
 class Capabilities:
-    """What callers must know before they call.
+    """Optional features and behaviours of a storage driver.
 
-    `quotas`: volumes can be limited in size.
-    `optimized_images`: containers are cloned from a volume of their image instead of being unpacked each time.
-    `loses_newer`: a restore removes the snapshots that are newer, which `zfs.remove_snapshots` must allow.
-    `subvolumes`: volumes are those of btrfs. Backups and other servers have their streams, and moves leave a base."""
+    Attributes:
+        quotas: Volumes can have a size limit.
+        optimized_images: Containers are cloned from an image volume instead of unpacking the image each time.
+        loses_newer: Restoring a snapshot deletes newer ones, which `zfs.remove_snapshots` must allow.
+        subvolumes: Volumes are btrfs subvolumes. Backups and migrations can use send streams, and moves cache a parent
+            snapshot.
+    """
 
     quotas: bool = False
     optimized_images: bool = False
@@ -117,7 +126,7 @@ class Capabilities:
 
 @dataclass(frozen=True)
 class Resources:
-    """Bytes and inodes of a pool. An inode count of 0 means that the driver has none to tell."""
+    """Used and total bytes and inodes of a pool. Inode counts are 0 if the driver does not report them."""
 
     used: int
     total: int
@@ -127,26 +136,28 @@ class Resources:
 
 @dataclass(frozen=True)
 class ImageContent:
-    """What a container volume is made of: `unpack(directory)` puts the image's files there."""
+    """The image from which to create a volume. `unpack` extracts its files into a directory."""
 
     fingerprint: str
     unpack: Callable[[Path], Awaitable[None]]
 
 
 class Driver(ABC):
-    """One pool on this host. Every method raises DriverError with the host's or LXD's words.
+    """Manages one storage pool on this host. Methods raise `DriverError` on failure.
 
-    What a method has made, changed or removed is on the disk when it returns: the documents that then speak of it
-    outlive a power cut as well.
+    Changes are on disk when a method returns, so database records that refer to them stay valid after a power loss.
+    `create` and `delete` are idempotent and can be retried after a crash.
 
-    `create` and `delete` can be repeated after a crash: what is there already is kept, what is gone is no error.
-    `state`: the member's state directory, below which the pool is mounted."""
+    Args:
+        state: The member's state directory, under which the pool is mounted.
+    """
 
     name: ClassVar[str]
     version: ClassVar[str]
     is_shared: ClassVar[bool] = False
-    """Whether all members see the same volumes, so that one of them makes and deletes a pool, and one at a time has
-    each volume in use."""
+    """Whether all members see the same volumes. One member then creates and deletes the pool, and each volume is active
+    on one member at a time.
+    """
 
     def __init__(self, state: Path, pool: str, config: Mapping[str, str]) -> None:
         self.pool = pool
@@ -154,20 +165,23 @@ class Driver(ABC):
         self.mount_point = state / POOLS / pool
         self._state = state
         self._listing = trio.CapacityLimiter(1)
-        """The thread of `found`, which may wait for long and is asked again and again: none of those that all share."""
+        """Separate thread limiter for `found`, which can block for long and is called repeatedly."""
 
     @property
     @abstractmethod
     def capabilities(self) -> Capabilities:
-        """What this pool can do."""
+        """The optional features that this pool supports."""
 
     def path(self, volume: Volume) -> Path:
-        """Where a volume's files are: those of containers and custom volumes as long as the pool is in use, those of
-        snapshots and images while they are `mounted`."""
+        """Return the path of a volume's files.
+
+        Container and custom volumes are there while the pool is mounted. Snapshots and images are there only inside
+        `mounted`.
+        """
         return self.mount_point.joinpath(DIRECTORIES[volume.kind][0], volume.name)
 
     async def found(self) -> list[Volume]:
-        """The volumes that have a path here, but those of images."""
+        """List the volumes that have a directory in the pool on this host, excluding images."""
         return await trio.to_thread.run_sync(
             lambda: list(self._listed()), limiter=self._listing, abandon_on_cancel=True
         )
@@ -180,90 +194,102 @@ class Driver(ABC):
                 yield Volume(kind, str(path.relative_to(folder)))
 
     def place(self, volume: Volume) -> str:
-        """Where a person finds the data of a volume, mounted or not."""
+        """Return a human-readable location of a volume's data, whether or not it is mounted."""
         return str(self.path(volume))
 
     @asynccontextmanager
     async def mounted(self, volume: Volume) -> AsyncIterator[Path]:
-        """Has the files of a volume at its path during the block. Two blocks of one snapshot or image may have to take
-        turns."""
+        """Make a volume's files available during the `async with` block, and yield their path.
+
+        Concurrent uses of the same snapshot or image may be serialized.
+        """
         yield self.path(volume)
 
-    async def make_ready(self, volume: Volume) -> None:  # noqa: B027  # Most have nothing to do.
-        """Has a volume ready, if it can be now. That of a container that is about to start may not have been when the
-        pool was mounted, or its file system went read-only while the pool was full."""
+    async def make_ready(self, volume: Volume) -> None:  # noqa: B027  # Most drivers need nothing.
+        """Activate a volume if possible, for example before its container starts.
 
-    async def release(self, volume: Volume) -> None:  # noqa: B027  # Only shared pools have anything to do.
-        """Takes a volume of a shared pool out of use on this host, so that another one can take it into use."""
+        It may have been unavailable when the pool was mounted, or have become read-only while the pool was full.
+        """
+
+    async def release(self, volume: Volume) -> None:  # noqa: B027  # Only shared pools need this.
+        """Deactivate a shared pool's volume on this host, so that another host can activate it."""
 
     async def volumes(self) -> list[Volume]:
-        """All volumes of a shared pool, in use or not, but those of images: each member has its own."""
+        """List all volumes of a shared pool, active or not, excluding images, which are per member."""
         return []
 
     async def has_lost(self, volume: Volume) -> bool:
-        """Whether another host has taken over a volume of a shared pool that was in use here."""
+        """Return whether another host has taken over a shared volume that was active on this host."""
         return False
 
     @abstractmethod
     async def create(self) -> dict[str, str]:
-        """Makes the pool; returns the configuration with what the driver chose (such as `source`).
+        """Create the pool, rolling back on failure.
 
-        What was made is removed again when it fails."""
+        Returns:
+            The configuration, including values that the driver chose, such as `source`.
+        """
 
     @abstractmethod
     async def delete(self) -> None:
-        """Removes the pool and all that is in it. A shared one stays while it has volumes, which may be others'."""
+        """Delete the pool and its contents. A shared pool is kept while it has volumes, which may belong to others."""
 
     @abstractmethod
     async def mount(self) -> None:
-        """Brings a pool that exists into use; nothing when it is. The volumes of a shared one come by `make_ready`."""
+        """Mount an existing pool if it is not mounted. Volumes of a shared pool are activated by `make_ready`."""
 
-    async def grow(self) -> None:  # noqa: B027  # Some never lie in a file.
-        """Gives a pool that is in use, and lies in a file of its own, the larger `size` that it is to have by now."""
+    async def grow(self) -> None:  # noqa: B027  # Some pools are never loop-backed.
+        """Grow a mounted, loop-backed pool to its configured `size`."""
 
     @property
     @abstractmethod
     def is_mounted(self) -> bool:
-        """Whether the pool is in use: what is done at its place when it is not, would be lost below the mount."""
+        """Whether the pool is mounted. Files written to its mount point otherwise would be hidden by the mount."""
 
     @abstractmethod
     async def unmount(self) -> None:
-        """Takes a pool out of use without losing anything; nothing when it is not mounted."""
+        """Unmount the pool, keeping its data. Does nothing if it is not mounted."""
 
     @abstractmethod
     async def resources(self) -> Resources:
-        """How full the pool is."""
+        """Return the pool's space and inode usage."""
 
     async def gauges(self) -> list[Gauge]:
-        """How near the pool is to taking nothing more."""
+        """Return the fill level of each resource that the pool can run out of."""
         found = await self.resources()
         return [Gauge(found.used / (found.total or 1))]
 
     async def gauges_below(self) -> list[Gauge]:
-        """How full the file system is that holds the pool's own file, which takes its room only as it fills."""
+        """Return the fill level of the host file system that holds the pool's sparse loop file, if it has one."""
         file = own_file(self._state, self.pool)
         if self.config.get("source") != str(file):
             return []
         space, _inodes = await of_file_system(file)
-        return [Gauge(space.share, "room on the host", f"make room in the file system of {file}")]
+        return [Gauge(space.share, "space on the host", f"free up space in the file system that contains {file}")]
 
     async def breakdown(self) -> str:
-        """What to tell of a pool that the kernel has given up; "" for one that works."""
+        """Return a warning if the kernel has disabled the pool after an error, or "" if the pool is healthy."""
         return ""
 
-    async def keep_limits(self) -> None:  # noqa: B027  # Most never lose them.
-        """Has the sizes of volumes hold again, where the kernel gives them up without a word. Called now and then."""
+    async def keep_limits(self) -> None:  # noqa: B027  # Most drivers never lose their quotas.
+        """Re-enable volume quotas if the kernel has silently stopped enforcing them. Called periodically."""
 
     @abstractmethod
     async def create_volume(self, volume: Volume, *, image: ImageContent | None = None) -> Path:
-        """Makes a volume, empty or from an image; returns its path. One that exists is an error, and stays."""
+        """Create a volume, empty or from an image, and return its path. An existing volume is an error and is left
+        intact.
+        """
 
     @abstractmethod
     async def copy_volume(
         self, source: Volume, target: Volume, *, origin: "Driver | None" = None, still: Still | None = None
     ) -> Path:
-        """Makes a volume with the content of another, which may be in the pool `origin`; returns its path. `still` lets
-        a container that runs on the source stand still, so that the copy is of one moment."""
+        """Create the volume `target` as a copy of `source` and return its path.
+
+        Args:
+            origin: Pool that contains `source`. Defaults to this pool.
+            still: Freezes a container that runs on the source, so that the copy is consistent.
+        """
 
     async def copy_volumes(
         self,
@@ -273,8 +299,10 @@ class Driver(ABC):
         origin: "Driver | None" = None,
         still: Still | None = None,
     ) -> None:
-        """As `copy_volume`, for volumes that belong together: all are made, or none. Snapshots come first, the oldest
-        first. `still` is for the last one."""
+        """Copy several related volumes, creating either all of them or none.
+
+        Snapshots come first, oldest first. `still` applies to the last volume. See `copy_volume`.
+        """
         async with Undo() as undo:
             for source, target in reversed(list(zip(sources, targets, strict=True))):
                 await self.copy_volume(source, target, origin=origin, still=still if source == sources[-1] else None)
@@ -282,58 +310,61 @@ class Driver(ABC):
 
     @abstractmethod
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
-        """Gives a volume the content of a snapshot again; its own keys count on. Can be repeated after a crash, which
-        leaves it in between."""
+        """Restore a volume's contents from a snapshot, keeping the volume's configuration.
+
+        A crash leaves a partial result, and the call can then be repeated.
+        """
 
     @abstractmethod
     async def delete_volume(self, volume: Volume) -> None:
-        """Removes a volume; nothing when there is none."""
+        """Delete a volume if it exists."""
 
     async def delete_volumes(self, volumes: Sequence[Volume]) -> None:
-        """The same for several. Any of them may be left when it fails."""
+        """Delete several volumes. On failure, any of them may remain."""
         for volume in volumes:
             await self.delete_volume(volume)
 
     @abstractmethod
     async def rename_volume(self, volume: Volume, name: str) -> None:
-        """Gives a volume another name."""
+        """Rename a volume within the pool."""
 
     @abstractmethod
     async def has_volume(self, volume: Volume) -> bool:
-        """Whether the volume exists on this host."""
+        """Return whether a volume exists on this host."""
 
     @abstractmethod
     async def configure_volume(self, volume: Volume) -> None:
-        """Takes over the keys of a volume that have changed. Its mount options may wait for the next mount."""
+        """Apply a volume's changed configuration. Mount options may take effect only at the next mount."""
 
     @abstractmethod
     async def set_quota(self, volume: Volume, size: int) -> None:
-        """Limits a volume to `size` bytes; 0 lifts the limit."""
+        """Limit a volume to `size` bytes, or remove the limit if `size` is 0."""
 
     @abstractmethod
     async def usage(self, volume: Volume) -> int | None:
-        """Bytes that a volume occupies, or None when the driver cannot tell at a bearable price."""
+        """Return the bytes that a volume uses, or None if that is too expensive to determine."""
 
 
 class Sender(Driver):
-    """A driver that has streams of its own, in which what volumes share comes once."""
+    """A storage driver with native send streams, which transfer data shared between volumes only once."""
 
     @abstractmethod
     def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
-        """A container's snapshots, the oldest first, and the container; or one volume of any kind. What is written
-        to them after the first block has come is not sent."""
+        """Stream either a container's snapshots (oldest first) and the container, or a single volume of any type.
+
+        Writes made after the first block is yielded are not included.
+        """
 
     @abstractmethod
     async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
-        """Makes volumes of what `send` gave in another pool, on a host that is trusted. What was made may stay when
-        it fails, for the caller to remove."""
+        """Create volumes from the output of `send` on a trusted host. On failure, the caller deletes what was created."""
 
     def _gains_by_streams(self, origin: Driver) -> bool:
-        """Whether what comes from a pool of the same driver is better sent than copied one by one."""
+        """Return whether send streams are better than separate copies for a source pool of the same driver."""
         return origin.mount_point != self.mount_point
 
     async def _can_receive(self, source: Volume, target: Volume, origin: Self) -> bool:
-        """Whether the stream of a volume makes one with the keys of `target`."""
+        """Return whether the stream of `source` yields a volume that matches the configuration of `target`."""
         return True
 
     async def copy_volumes(
@@ -354,7 +385,7 @@ class Sender(Driver):
         async with Undo() as undo, aclosing(origin.send(sources)) as blocks:
             for target in targets:
                 if await self.has_volume(target):
-                    raise DriverError(f"{self.place(target)} exists already; it is not taken over as {target}")
+                    raise DriverError(f"Cannot create {target}: {self.place(target)} already exists")
                 undo.add(f"remove {target}", self.delete_volume, target)
             async with still() if still else nullcontext():
                 first = await anext(blocks)
@@ -363,12 +394,17 @@ class Sender(Driver):
 
 
 def close_pool(directory: Path) -> None:
-    """Shuts out everybody but root. What lies below belongs to containers: a file there may be set-user-id for the
-    host's root, and modes of volumes are theirs to change. DriverError."""
+    """Make a pool's directory accessible to root only.
+
+    Containers control the modes of their volumes, and their files may be setuid host root.
+
+    Raises:
+        DriverError: The mode could not be changed.
+    """
     try:
         directory.chmod(0o700)
     except OSError as error:
-        raise DriverError(f"{directory} cannot be closed to others: {error.strerror}") from None
+        raise DriverError(f"Failed to restrict access to {directory}: {error.strerror}") from None
 
 
 def _entries(directory: Path) -> list[Path]:

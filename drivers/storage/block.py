@@ -1,7 +1,7 @@
-"""Volumes whose content is a disk: one sparse file in the volume's directory, as LXD has it on `dir` and btrfs.
+"""Block volumes on `dir` and btrfs pools, stored as one sparse file in the volume's directory, as in LXD.
 
-Owns that file, which no container reaches; refuses to look at what is in it. Functions take the volume's path, and
-raise DriverError."""
+Containers cannot reach the file. The functions take the volume's path and raise `DriverError` on failure.
+"""
 
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
@@ -15,29 +15,29 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage import tree
 
 DRIVERS = ("btrfs", "dir")
-"""Those whose pools take such volumes. On the others LXD makes a device, for which a file cannot stand."""
+"""Drivers that support block volumes. On the others LXD uses a block device, which a file cannot replace."""
 _FILE = "root.img"
 _USUAL, _BOUNDARY = "10GiB", 8192
-"""LXD's size where none is given, and the bytes to which it rounds up."""
+"""LXD's default size, and the multiple of bytes to which it rounds up."""
 _PIECE = 128 << 10
 
 
 def size_of(config: Mapping[str, str]) -> int:
-    """Bytes of the disk of a volume with these keys."""
+    """Return the size in bytes that a block volume's configuration specifies, rounded up as in LXD."""
     size = parse_size(config.get("size", "")) or parse_size(_USUAL)
     return size + -size % _BOUNDARY
 
 
 async def measure(volume: Path) -> int:
-    """Bytes that the disk has."""
+    """Return the current size of a block volume in bytes."""
     async with _opened(volume, os.O_RDONLY) as file:
         return os.fstat(file).st_size
 
 
 async def grow(volume: Path, size: int) -> None:
-    """Has the disk there, with `size` bytes at least. It is never cut: nobody knows what its end holds."""
+    """Create or extend a block volume's file to at least `size` bytes. It is never shrunk, which could lose data."""
     if size >= 1 << 63:
-        raise DriverError(f"No disk can have {size} bytes: give a smaller size")
+        raise DriverError(f"A block volume of {size} bytes is too large. Specify a smaller size")
     async with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
         await trio.to_thread.run_sync(_grow, file, size)
     await tree.sync_names(volume)
@@ -50,26 +50,28 @@ def _grow(file: int, size: int) -> None:
 
 
 async def read(volume: Path) -> AsyncGenerator[bytes, None]:
-    """All bytes of the disk."""
+    """Stream the contents of a block volume."""
     async with _opened(volume, os.O_RDONLY) as file:
         while piece := await trio.to_thread.run_sync(os.read, file, _PIECE):
             yield piece
 
 
 async def write(volume: Path, pieces: AsyncIterator[bytes], *, most: int) -> None:
-    """Makes the disk equal to some bytes, of which there may be `most`. The caller waits for the disk."""
+    """Replace a block volume's contents with a stream of at most `most` bytes. The caller must sync it."""
     async with _opened(volume, os.O_RDWR | os.O_CREAT) as file:
         end = 0
         async for piece in pieces:
             if end + len(piece) > most:
-                raise DriverError(f"The disk has more than the {most} bytes that its volume says: set its size first")
+                raise DriverError(
+                    f"The disk image is larger than the volume's size of {most} bytes. Increase the size first"
+                )
             await trio.to_thread.run_sync(_update, file, end, piece)
             end += len(piece)
         await trio.to_thread.run_sync(os.ftruncate, file, end)
 
 
 def _update(file: int, place: int, piece: bytes) -> None:
-    """Writes only what differs, so that holes stay holes, and snapshots go on sharing the rest."""
+    """Write a chunk only if it differs, which preserves holes and extents shared with snapshots."""
     if os.pread(file, len(piece), place).ljust(len(piece), b"\0") != piece:
         done = 0
         while done < len(piece):
@@ -87,4 +89,4 @@ async def _opened(volume: Path, flags: int) -> AsyncIterator[int]:
         finally:
             os.close(file)
     except OSError as error:
-        raise DriverError(f"The disk {volume / _FILE} cannot be used: {error.strerror}") from None
+        raise DriverError(f"Failed to access disk image {volume / _FILE}: {error.strerror}") from None

@@ -1,6 +1,4 @@
-"""What pools with a disk of their own stand on: a file of the state directory, or a block device.
-
-Owns how large such a file is, and that no device is taken on which something is; refuses to know what is made there."""
+"""Loop files and block devices that back storage pools: sizing, growing and probing."""
 
 import os
 from collections.abc import Awaitable, Callable, Iterable
@@ -18,26 +16,32 @@ logger = structlog.get_logger(__name__)
 GIB = 1 << 30
 _SHARE, _LEAST, _MOST = 5, 15, 100
 END = 1 << 20
-"""Bytes at the end of a device that are left alone. Members of a RAID say there what they are: root in a container
-could make the device look like one, so that nobody finds the pool after a reboot."""
+"""Bytes left unused at the end of a device. RAID superblocks are stored there, and a container could otherwise forge
+one so that the pool is not found after a reboot.
+"""
 
 
 def usual_size(directory: Path) -> int:
-    """GiB of a file for which nobody gave a size: a fifth of the file system that holds it, from 15 to 100."""
+    """Return the default loop file size in GiB: a fifth of the containing file system, from 15 to 100."""
     space = os.statvfs(directory)
     return min(max(space.f_blocks * space.f_frsize // _SHARE // GIB, _LEAST), _MOST)
 
 
 def make_file(file: Path, size: int) -> None:
-    """Makes a file of `size` bytes, which takes room only as it fills."""
+    """Create a sparse file of `size` bytes."""
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     file.touch(mode=0o600)
     os.truncate(file, size)
 
 
 async def grow(file: Path, size: str, spread: Callable[[], Awaitable[object]]) -> None:
-    """Enlarges the file of a pool that is in use to `size`; `spread` has the pool take the new room. Nothing when it is
-    that large, or there is none. Can be repeated after a crash. DriverError."""
+    """Grow a mounted pool's loop file to `size`, and call `spread` to make the pool use the new space.
+
+    Does nothing if the file is missing or already that large. Can be repeated after a crash.
+
+    Raises:
+        DriverError: The file or the pool could not be grown.
+    """
     wanted, unfinished = parse_size(size), trio.Path(file.with_name(f".{file.name}.grows"))
     if not await trio.Path(file).exists():
         return
@@ -50,7 +54,7 @@ async def grow(file: Path, size: str, spread: Callable[[], Awaitable[object]]) -
         os.truncate(file, wanted)
     except OSError as error:
         await unfinished.unlink()
-        raise DriverError(f"{file} cannot grow to {size}: {error.strerror}. Give a smaller size") from None
+        raise DriverError(f"Failed to grow {file} to {size}: {error.strerror}. Specify a smaller size") from None
     await tree.sync_device(file)
     if loop := await loop_of(file):
         await run("losetup", "--set-capacity", loop)
@@ -59,21 +63,23 @@ async def grow(file: Path, size: str, spread: Callable[[], Awaitable[object]]) -
 
 
 async def loop_of(file: Path) -> str:
-    """The block device that shows a file, "" for none. DriverError."""
+    """Return the loop device that a file is attached to, or "" if there is none."""
     return os.fsdecode(await run("losetup", "--noheadings", "--output", "NAME", "--associated", file)).strip()
 
 
 async def bypass_cache(file: Path) -> None:
-    """Has the loop device of a file read and write the disk itself. Else all is in memory twice, and each sync of the
-    pool copies it first. Some file systems and disks cannot, and go on as before."""
+    """Enable direct I/O on a file's loop device, where the file system and disk support it.
+
+    Otherwise data is cached twice, and every sync of the pool copies it first.
+    """
     try:
         await run("losetup", "--direct-io=on", await loop_of(file))
     except DriverError as error:
-        logger.info("the file of a pool stays in the host's cache", file=str(file), why=str(error))
+        logger.info("could not enable direct I/O for a pool's loop file", file=str(file), why=str(error))
 
 
 def given(source: str) -> Path:
-    """The block device that somebody gave as `source`. DriverError when it is none."""
+    """Return a pool's `source` as a block device path, or raise `DriverError` if it is not one."""
     device = Path(source)
     if device.is_file():
         raise DriverError("custom loop file locations are not supported")
@@ -83,26 +89,31 @@ def given(source: str) -> Path:
 
 
 def usable(device: Path) -> int:
-    """The bytes of a block device without its end."""
+    """Return a block device's size in bytes, minus the reserved space at its end."""
     with device.open("rb") as opened:
         return opened.seek(0, os.SEEK_END) - END
 
 
 async def require_blank(device: Path) -> None:
-    """DriverError when anything is on a block device."""
+    """Raise `DriverError` if a block device has a file system, another signature or a partition table."""
     if await probe(device, "TYPE") or await probe(device, "PTTYPE"):
-        raise DriverError(f'{device} holds data already. When they may go, run "wipefs --all {device}" and try again')
+        raise DriverError(
+            f'{device} already contains data. If it can be erased, run "wipefs --all {device}" and try again'
+        )
 
 
 async def probe(device: Path, tag: str, kinds: Iterable[str] = ()) -> str:
-    """What blkid finds on a device (TYPE, UUID), "" for nothing. `kinds`: the file systems that count, all else that it
-    knows if none is given. Who fills a file system down to the end of its device chooses what lies there, where members
-    of a RAID say so."""
+    """Return a blkid tag of a device, such as TYPE or UUID, or "" if none is found.
+
+    Args:
+        kinds: Consider only these file system types. A volume's user controls the end of its device and could forge a
+            RAID signature there.
+    """
     only = ("--match-types", ",".join(kinds)) if kinds else ()
     return await ask("blkid", "--probe", *only, "--match-tag", tag, "--output", "value", str(device))
 
 
 async def ask(*words: str) -> str:
-    """The answer of a tool, "" when it finds nothing."""
+    """Run a query command and return its output, or "" if it finds nothing. The exit status is ignored."""
     done = await trio.run_process(words, capture_stdout=True, check=False)
     return os.fsdecode(done.stdout).strip()

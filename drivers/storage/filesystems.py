@@ -1,7 +1,8 @@
-"""The file systems of volumes that are block devices: made, mounted and resized.
+"""Create, mount and resize the file systems of block-backed volumes (ext4, XFS and btrfs).
 
-Owns the words of their tools and what each cannot do; refuses to know volumes. All that is in such a file system was
-written through the kernel, so that its tools can trust its structure."""
+Their contents were written only through the kernel, so the file system tools can trust their structure. Failures raise
+`DriverError`.
+"""
 
 import errno
 import os
@@ -20,8 +21,13 @@ _SECTOR = 512
 
 @dataclass(frozen=True)
 class _Filesystem:
-    """`make`, `grow`: the tool's words before the device, or (grow) the place where it is mounted. `options`: those of
-    each mount."""
+    """Commands and options for one file system type.
+
+    Attributes:
+        make: mkfs command, to which the device is appended.
+        grow: Returns the grow command for a device and its mount point.
+        options: Options added to every mount.
+    """
 
     make: tuple[str, ...]
     grow: Callable[[Path, Path], tuple[str | Path, ...]]
@@ -29,7 +35,7 @@ class _Filesystem:
 
 
 _SHRINKING = "ext4"
-"""The only one that can leave a part of its device while it is not mounted."""
+"""The only file system that can be shrunk while unmounted."""
 _KINDS = {
     "btrfs": _Filesystem(
         make=("mkfs.btrfs", "--quiet", "--force"),
@@ -42,68 +48,75 @@ _KINDS = {
     "xfs": _Filesystem(
         make=("mkfs.xfs", "-q", "-f"),
         grow=lambda _device, path: ("xfs_growfs", path),
-        options=("nouuid",),  # Else no clone could be mounted beside its origin.
+        options=("nouuid",),  # Otherwise a clone cannot be mounted alongside its origin.
     ),
 }
 
 
 async def make(device: Path, kind: str, *, is_zeroed: bool) -> None:
-    """Makes an empty file system, which writes no zeros where there are some: those would take room in a thin pool.
-    DriverError."""
+    """Create an empty file system. With `is_zeroed`, zeroing is skipped, since it would use space in a thin pool."""
     await run(*(word.format(zeroed=is_zeroed) for word in _KINDS[kind].make), device)
 
 
 async def mount(device: Path, path: Path, options: str) -> None:
-    """Mounts a device on a directory. DriverError."""
+    """Mount a volume's device on a directory."""
     kind = await kind_of(device)
     if kind not in _KINDS:
-        raise DriverError(f"{device} has no file system that a volume can have")
+        raise DriverError(f"{device} has no supported file system (btrfs, ext4 or xfs)")
     words = ",".join([*filter(None, options.split(",")), *_KINDS[kind].options]) or "defaults"
     await run("mount", "-t", kind, "-o", words, device, path)
 
 
 async def grow(device: Path, path: Path) -> None:
-    """Has a file system that is mounted take all of its device. DriverError."""
+    """Grow a mounted file system to fill its device."""
     kind = await kind_of(device)
     await run(*_KINDS[kind].grow(device, path))
 
 
 async def kind_of(device: Path) -> str:
-    """Which file system is on a device."""
+    """Return the type of the file system on a device."""
     return await disks.probe(device, "TYPE", _KINDS)
 
 
 def can_shrink(kind: str) -> bool:
-    """Whether a file system can be made smaller."""
+    """Return whether a file system type supports shrinking."""
     return kind == _SHRINKING
 
 
 def can_double(kind: str) -> bool:
-    """Whether a clone of a file system can be used beside it: the kernel takes two of btrfs with one identity for the
-    same."""
+    """Return whether a block-level clone can be mounted alongside its origin. btrfs treats equal UUIDs as one file
+    system.
+    """
     return kind != "btrfs"
 
 
 async def shrink(device: Path, size: int) -> None:
-    """Has a file system that is not mounted leave all of its device but the first `size` bytes. DriverError, also while
-    a container that runs has it mounted."""
+    """Shrink an unmounted file system to `size` bytes.
+
+    Raises:
+        DriverError: It is in use, for example by a running container, or cannot be shrunk.
+    """
     try:
         os.close(os.open(device, os.O_RDONLY | os.O_EXCL | os.O_CLOEXEC))
     except OSError:
-        raise DriverError(f"{device} is in use: stop what uses it before you make it smaller") from None
+        raise DriverError(f"{device} is in use. Stop whatever uses it before shrinking it") from None
     if not can_shrink(await kind_of(device)):
-        raise DriverError(f"Only volumes with {_SHRINKING} can be made smaller: copy what is in this one to a new one")
+        raise DriverError(
+            f"Only volumes with {_SHRINKING} can be shrunk. Copy this volume's contents to a smaller volume instead"
+        )
     check = ("e2fsck", "-f", "-p", device)
     try:
         await run_to_end(*check)
-    except DriverError:  # It may have mended something, and says so by its status. Then it finds nothing more.
+    except DriverError:  # e2fsck also exits non-zero after a successful repair, so check again.
         await run_to_end(*check)
     await run_to_end("resize2fs", device, f"{size // _SECTOR}s")
 
 
 async def has_given_up(path: Path) -> bool:
-    """Whether a file system takes no changes until it is mounted anew, as after its pool was full. ext4 shows that only
-    to who tries one, so this removes an attribute that is not there."""
+    """Return whether a file system rejects writes until it is remounted, as after its pool was full.
+
+    ext4 reveals this only on a write attempt, so a nonexistent xattr is removed as a probe.
+    """
     try:
         await trio.to_thread.run_sync(os.removexattr, path, "trusted.lxd-node.none")
     except OSError as error:
@@ -112,6 +125,6 @@ async def has_given_up(path: Path) -> bool:
 
 
 async def usage(path: Path) -> int:
-    """Bytes that are taken in the file system that is mounted there."""
+    """Return the used bytes of the file system mounted at a path."""
     space = await trio.to_thread.run_sync(os.statvfs, path)
     return (space.f_blocks - space.f_bfree) * space.f_frsize

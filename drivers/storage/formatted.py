@@ -1,7 +1,7 @@
-"""Pools in which each volume is a block device, which gets a file system when it is made.
+"""Base class for storage drivers whose volumes are block devices with their own file system.
 
-Owns what follows from the file system: which volumes can be cloned, how they grow and shrink, and with which options
-they are mounted. Leaves to drivers where the devices are from, and the words of tools to `filesystems.py`."""
+It decides which volumes can be cloned, and how they are resized and mounted. Subclasses provide the devices.
+"""
 
 from abc import abstractmethod
 from pathlib import Path
@@ -14,44 +14,45 @@ from lxdnode.drivers.storage.keys import POOL
 from lxdnode.drivers.storage.mounting import Mounting
 
 _ALWAYS, _OVERDRAWN = 2**40, 10
-"""Bytes that a volume may have in any pool, and how many times the size of its pool a larger one may have. A backup
-or another server chooses the size, and Ceph visits each object that a volume could have in order to remove it."""
+"""Volume size in bytes that is always allowed, and the multiple of the pool's size allowed beyond that. A backup or
+another server may choose the size, and Ceph visits every possible object to delete a volume.
+"""
 
 
 class Formatted(Mounting):
-    """The methods below are the driver's. Each raises DriverError."""
+    """A storage driver with one formatted block device per volume. Methods raise `DriverError` on failure."""
 
     @abstractmethod
     async def _allot(self, volume: Volume, size: int, kind: str) -> None:
-        """Makes the device of a volume, on which a file system of a `kind` comes."""
+        """Create a volume's block device, which will be formatted with the file system type `kind`."""
 
     @abstractmethod
     async def _open(self, volume: Volume) -> Path:
-        """Has the device of a volume there, and returns it."""
+        """Make a volume's block device available and return its path."""
 
     @abstractmethod
     async def _kind(self, volume: Volume) -> str:
-        """Which file system a volume has."""
+        """Return a volume's file system type."""
 
     @abstractmethod
     async def _options(self, volume: Volume) -> str:
-        """The mount options that a volume has of its own, "" for none."""
+        """Return a volume's own mount options, or "" if it has none."""
 
     @abstractmethod
     async def _size(self, volume: Volume) -> int:
-        """That of a volume's device."""
+        """Return the size of a volume's block device in bytes."""
 
     @abstractmethod
     async def _rounded(self, size: int) -> int:
-        """The size that a device gets which is to have `size`."""
+        """Round a requested size up to the size that the block device would get."""
 
     @abstractmethod
     async def _resize(self, volume: Volume, size: int) -> None:
-        """Gives the device of a volume another size, whatever is on it."""
+        """Resize a volume's block device without regard to its file system."""
 
     @property
     def _is_zeroed(self) -> bool:
-        """Whether what nobody has written yet reads as zeros on a new device."""
+        """Whether unwritten areas of a new block device read as zeros."""
         return True
 
     def _setting(self, key: str) -> str:
@@ -64,7 +65,7 @@ class Formatted(Mounting):
         return not size or filesystems.can_shrink(kind) or size >= await self._size(source)
 
     def _kind_for(self, volume: Volume) -> str:
-        """Which file system a new volume is to have."""
+        """Return the file system type to use for a new volume."""
         return volume.config.get("block.filesystem") or self._setting("volume.block.filesystem")
 
     async def _make(self, volume: Volume) -> None:
@@ -79,7 +80,7 @@ class Formatted(Mounting):
     async def _check_size(self, volume: Volume, size: int) -> None:
         if size > _ALWAYS and size > (most := max(_ALWAYS, _OVERDRAWN * (await self.resources()).total)):
             raise DriverError(
-                f'The {volume} is far larger than storage pool "{self.pool}": give it {show_size(most)} at most'
+                f'The {volume} is far larger than storage pool "{self.pool}". Its size can be at most {show_size(most)}'
             )
 
     async def _mount(self, volume: Volume, path: Path, options: str) -> None:
@@ -95,7 +96,7 @@ class Formatted(Mounting):
         return Volume(target.kind, target.name, {**target.config, "size": str(await origin._size(source))})
 
     async def set_quota(self, volume: Volume, size: int) -> None:
-        """A volume always has a size: 0 leaves it as it is, like LXD."""
+        """Resize a volume and its file system. A block device always has a size, so 0 changes nothing, as in LXD."""
         if not size:
             return
         old, size = await self._size(volume), await self._rounded(size)
@@ -103,7 +104,8 @@ class Formatted(Mounting):
             if size > old:
                 await self._check_size(volume, size)
                 await self._resize(volume, size)
-            await filesystems.grow(await self._open(volume), self.path(volume))  # A daemon may have died in between.
+            # Even if the size is unchanged: a daemon may have died between the two steps.
+            await filesystems.grow(await self._open(volume), self.path(volume))
             return
         async with self._away(volume):
             await filesystems.shrink(await self._open(volume), size)

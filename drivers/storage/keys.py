@@ -1,6 +1,4 @@
-"""The configuration keys of pools and volumes, with what each driver takes of them (spec/storage.md 2 and 5).
-
-Owns LXD's words for a key that does not exist, does not fit its driver, or cannot be changed; refuses to act."""
+"""Configuration keys of storage pools and volumes, and which drivers accept them or can change them."""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -14,22 +12,24 @@ _SECONDS = {"S": 1, "M": 60, "H": 3600, "d": 86400, "w": 7 * 86400}
 _FILESYSTEM = one_of("btrfs", "ext4", "xfs")
 LAST_MAP, NEXT_MAP = "volatile.idmap.last", "volatile.idmap.next"
 MAPS = (LAST_MAP, NEXT_MAP)
-"""The keys of a volume that say how its files are."""
+"""Volume keys that record how the files' ownership is shifted."""
 SHIFTED = "security.shifted"
 CUSTOM = (SHIFTED, "snapshots.expiry")
-"""The keys that only custom volumes take."""
+"""Keys that only custom volumes accept."""
 _LONGEST_MAP = 100_000
-"""Bytes, more than the longest map of the kernel has. Another server chooses the text, and nobody can change it: with
-one that fills a change of the documents a volume could not be deleted."""
+"""Maximum size in bytes of an ID map value, more than any valid map needs. Another server may set it and it cannot be
+changed, so one that fills a database transaction would make the volume undeletable.
+"""
 _OPTIONS = "block.mount_options"
 _HARMLESS = re.compile(r"(no)?(atime|diratime|relatime|strictatime|lazytime|discard)|nodev|noexec|nosuid|(dir)?sync")
-"""The mount options that another server may choose. Others name directories and devices of the host, or halt it."""
+"""Mount options that are accepted from another server. Others can name host directories or devices, or halt the host.
+"""
 
 
 def id_map(value: str) -> None:
-    """An id map as JSON."""
+    """Validate an ID map in JSON format."""
     if len(value.encode()) > _LONGEST_MAP:
-        raise ValueError(f"Invalid id map: its text has more than {_LONGEST_MAP} bytes")
+        raise ValueError(f"Invalid id map: it is longer than {_LONGEST_MAP} bytes")
     try:
         decode(value)
     except DriverError as error:
@@ -37,12 +37,16 @@ def id_map(value: str) -> None:
 
 
 def expiry(value: str, start: datetime) -> datetime:
-    """The end of a time such as `1d 12H`; `start` for "". ValueError."""
+    """Return `start` plus an expiry expression such as `1d 12H`. An empty expression adds nothing.
+
+    Raises:
+        ValueError: The expression is malformed.
+    """
     words = value.split()
     if not all(re.fullmatch(r"[0-9]{1,9}[SMHdwmy]", word) for word in words) or len({w[-1] for w in words}) < len(
         words
     ):
-        raise ValueError("Invalid expiry expression: give numbers with the units S, M, H, d, w, m or y, such as 1d 12H")
+        raise ValueError("Invalid expiry expression: use numbers with the units S, M, H, d, w, m or y, such as 1d 12H")
     counts = {word[-1]: int(word[:-1]) for word in words}
     year, month = divmod((start.year + counts.pop("y", 0)) * 12 + start.month - 1 + counts.pop("m", 0), 12)
     try:
@@ -59,53 +63,53 @@ def expiry_time(value: str, start: datetime) -> float:
 
 
 def check_expiry(value: str) -> None:
-    """Raise ValueError unless `expiry` accepts a value."""
+    """Raise `ValueError` if a value is not a valid expiry expression."""
     expiry(value, datetime.now(UTC))
 
 
 def _mount_options(value: str) -> None:
-    """Options that mean the same when they are changed as when the pool is mounted the next time."""
+    """Validate btrfs mount options. `subvol` options are rejected, because a remount and a fresh mount would differ."""
     if any(option.startswith("subvol") for option in value.split(",")):
-        raise ValueError("a pool is all of its file system: subvol and subvolid cannot be given")
+        raise ValueError("subvol and subvolid cannot be used, because a storage pool uses its entire file system")
 
 
 POOL = Table(
     "Invalid storage pool configuration key: {key}",
     [
-        Key("size", size, member=True, live=True, doc="Size of the loop file, which can grow; bytes with a unit."),
+        Key("size", size, member=True, live=True, doc="Size of the loop file, in bytes or with a unit. It can be increased."),
         Key("source", member=True, doc="Directory, block device, volume group, dataset or OSD pool."),
         Key("volatile.initial_source", member=True, extension="storage_volatile_initial_source",
-            doc="What the client gave as source."),
-        Key("volatile.pool.pristine", extension="storage_driver_ceph", doc="The OSD pool was made by us."),
-        # LXD's default is user_subvol_rm_allowed. Where the kernel cannot map owners, root in a container could remove
-        # subvolumes of another one by their numbers.
+            doc="The source as originally specified."),
+        Key("volatile.pool.pristine", extension="storage_driver_ceph", doc="Whether the OSD pool was created for this storage pool."),
+        # LXD defaults to user_subvol_rm_allowed. Without ID-mapped mounts, that would let container root delete other
+        # containers' subvolumes by ID.
         Key("btrfs.mount_options", _mount_options, live=True,
             extension="storage_btrfs_mount_options", doc="Mount options of the pool's file system."),
-        Key("ceph.cluster_name", default="ceph", extension="storage_driver_ceph", doc="The cluster's name."),
+        Key("ceph.cluster_name", default="ceph", extension="storage_driver_ceph", doc="Name of the Ceph cluster."),
         Key("ceph.osd.force_reuse", boolean, extension="storage_ceph_force_osd_reuse",
-            doc="Use an OSD pool that another server has marked."),
-        Key("ceph.osd.pg_num", size, default="32", extension="storage_driver_ceph", doc="Placement groups."),
-        Key("ceph.osd.pool_name", extension="storage_driver_ceph", doc="The OSD pool; else the pool's name."),
+            doc="Whether to use an OSD pool that another server has claimed."),
+        Key("ceph.osd.pg_num", size, default="32", extension="storage_driver_ceph", doc="Number of placement groups of the OSD pool."),
+        Key("ceph.osd.pool_name", extension="storage_driver_ceph", doc="Name of the OSD pool; defaults to the storage pool's name."),
         Key("ceph.rbd.clone_copy", boolean, default="true", extension="storage_driver_ceph",
-            doc="Clone instead of copying in full."),
-        Key("ceph.user.name", default="admin", extension="storage_ceph_user_name", doc="The Ceph user."),
+            doc="Whether to use RBD clones instead of full copies."),
+        Key("ceph.user.name", default="admin", extension="storage_ceph_user_name", doc="Name of the Ceph user."),
         Key("lvm.thinpool_name", default="LXDThinPool", live=True, extension="storage_lvm_thinpool_rename",
-            doc="The thin pool's name."),
+            doc="Name of the thin pool."),
         Key("lvm.use_thinpool", boolean, default="true", extension="storage_lvm_use_thinpool",
-            doc="Thin or plain volumes."),
-        Key("lvm.vg_name", member=True, live=True, extension="storage_lvm_vg_rename", doc="The volume group."),
+            doc="Whether to use thin instead of regular logical volumes."),
+        Key("lvm.vg_name", member=True, live=True, extension="storage_lvm_vg_rename", doc="Name of the volume group."),
         Key("rsync.bwlimit", size, default="0", live=True, extension="storage_rsync_bwlimit",
-            doc="Limit of copies, as rsync's --bwlimit takes it."),
+            doc="Bandwidth limit for copies, as for rsync's --bwlimit."),
         Key("volume.block.filesystem", _FILESYSTEM, default="ext4", live=True,
             extension="storage_block_filesystem_btrfs", doc="File system of new volumes."),
         Key("volume.block.mount_options", default="discard", live=True, doc="Mount options of new volumes."),
         Key("volume.size", size, default="10GB", live=True, doc="Size of new volumes."),
         Key("volume.snapshots.expiry", check_expiry, live=True, doc="`snapshots.expiry` of new custom volumes."),
-        Key("volume.zfs.remove_snapshots", boolean, live=True, doc="A restore may remove newer snapshots."),
-        Key("volume.zfs.use_refquota", boolean, live=True, doc="Quotas leave snapshots out."),
+        Key("volume.zfs.remove_snapshots", boolean, live=True, doc="Whether restoring a snapshot may delete newer snapshots."),
+        Key("volume.zfs.use_refquota", boolean, live=True, doc="Whether quotas exclude snapshots (refquota)."),
         Key("zfs.clone_copy", boolean, default="true", live=True, extension="storage_zfs_clone_copy",
-            doc="Clone instead of sending."),
-        Key("zfs.pool_name", member=True, doc="The zpool or dataset; else the pool's name."),
+            doc="Whether to use ZFS clones instead of full copies."),
+        Key("zfs.pool_name", member=True, doc="Name of the zpool or dataset; defaults to the storage pool's name."),
         Key("user.*", live=True, doc="Anything."),
     ],
 )  # fmt: skip
@@ -113,26 +117,37 @@ POOL = Table(
 VOLUME = Table(
     "Invalid storage volume configuration key: {key}",
     [
-        Key("size", size, live=True, doc="Size; bytes with a unit."),
-        Key("block.filesystem", _FILESYSTEM, extension="storage_block_filesystem_btrfs", doc="File system."),
-        Key("block.mount_options", live=True, doc="Mount options, at the next mount."),
-        Key(SHIFTED, boolean, live=True, extension="storage_shifted", doc="Containers of any id maps can share it."),
+        Key("size", size, live=True, doc="Size of the volume, in bytes or with a unit."),
+        Key(
+            "block.filesystem",
+            _FILESYSTEM,
+            extension="storage_block_filesystem_btrfs",
+            doc="File system of the volume.",
+        ),
+        Key("block.mount_options", live=True, doc="Mount options, applied at the next mount."),
+        Key(
+            SHIFTED,
+            boolean,
+            live=True,
+            extension="storage_shifted",
+            doc="Whether containers with different ID maps can share the volume.",
+        ),
         Key(
             "snapshots.expiry",
             check_expiry,
             live=True,
             extension="custom_volume_snapshot_expiry",
-            doc="Such as 1d 12H.",
+            doc="Time after which snapshots are deleted, such as 1d 12H.",
         ),
-        Key("zfs.remove_snapshots", boolean, live=True, doc="A restore may remove newer snapshots."),
-        Key("zfs.use_refquota", boolean, live=True, doc="The quota leaves snapshots out."),
-        Key(LAST_MAP, id_map, doc="The map that the files are shifted by on the disk, as JSON."),
-        Key(NEXT_MAP, id_map, doc="The map that the container that used it last has asked for."),
+        Key("zfs.remove_snapshots", boolean, live=True, doc="Whether restoring a snapshot may delete newer snapshots."),
+        Key("zfs.use_refquota", boolean, live=True, doc="Whether the quota excludes snapshots (refquota)."),
+        Key(LAST_MAP, id_map, doc="ID map by which the files are shifted on disk, as JSON."),
+        Key(NEXT_MAP, id_map, doc="ID map requested by the container that last used the volume."),
         Key("user.*", live=True, doc="Anything."),
     ],
 )
 
-# A key, or the family below a prefix, that only some drivers take; every driver takes the others.
+# Keys, or key prefixes, that only some drivers accept. All other keys are valid for every driver.
 _POOL_DRIVERS = {
     "size": ("btrfs", "lvm", "zfs"),
     "btrfs.": ("btrfs",),
@@ -144,7 +159,7 @@ _POOL_DRIVERS = {
     "ceph.": ("ceph",),
 }
 BLOCK = "block"
-"""Stands for the driver where the keys of a block volume are judged: they are the same in all pools."""
+"""Pseudo driver name for validating block volumes, whose keys are the same in all pools."""
 _VOLUME_DRIVERS = {"size": ("btrfs", "ceph", "lvm", "zfs", BLOCK), "block.": ("lvm", "ceph"), "zfs.": ("zfs",)}
 
 _POOL_CHANGES = {
@@ -166,7 +181,11 @@ _VOLUME_CHANGES = {
 
 
 def check_pool(driver: str, config: Mapping[str, str]) -> None:
-    """Refuses what a pool of this driver does not take. InvalidKey with LXD's words."""
+    """Validate a pool's configuration for a storage driver.
+
+    Raises:
+        InvalidKey: A key or value is invalid, or does not apply to the driver.
+    """
     POOL.validate(config)
     for name in sorted(config):
         if not _fits(driver, name, _POOL_DRIVERS):
@@ -179,7 +198,11 @@ def check_pool(driver: str, config: Mapping[str, str]) -> None:
 
 
 def check_volume(driver: str, config: Mapping[str, str]) -> None:
-    """Refuses what a volume in a pool of this driver does not take. InvalidKey with LXD's words."""
+    """Validate a volume's configuration for a storage driver.
+
+    Raises:
+        InvalidKey: A key or value is invalid, or does not apply to the driver.
+    """
     VOLUME.validate(config)
     for name in sorted(config):
         if _fits(driver, name, _VOLUME_DRIVERS):
@@ -190,30 +213,30 @@ def check_volume(driver: str, config: Mapping[str, str]) -> None:
 
 
 def known_volume_keys(driver: str, config: Mapping[str, str]) -> dict[str, str]:
-    """What a pool of this driver takes of the configuration of another server's volume."""
+    """Filter a volume configuration, such as another server's, down to the keys that a storage driver accepts."""
     return {name: value for name, value in VOLUME.known(config).items() if _fits(driver, name, _VOLUME_DRIVERS)}
 
 
 def harmless(config: Mapping[str, str]) -> dict[str, str]:
-    """The keys of another server's volume, without the mount options that are not for it to choose."""
+    """Return another server's volume configuration with unsafe mount options removed."""
     options = ",".join(filter(_HARMLESS.fullmatch, config.get(_OPTIONS, "").split(",")))
     others = {name: value for name, value in config.items() if name != _OPTIONS}
     return others | {_OPTIONS: options} if options else others
 
 
 def fitting_volume_keys(driver: str, config: Mapping[str, str]) -> dict[str, str]:
-    """What a copy of a volume keeps in a pool of this driver: what it knows, without `user.*` (spec/storage.md 5)."""
+    """Return the keys that a volume copy keeps in a pool of the given driver: the supported ones except `user.*`."""
     known = known_volume_keys(driver, config)
     return {name: value for name, value in known.items() if not name.startswith("user.")}
 
 
 def fixed_pool_keys(driver: str, changed: Iterable[str]) -> list[str]:
-    """Those of the changed keys that a pool of this driver keeps for its life (spec/rest.md 9.3), sorted."""
+    """Return the sorted keys among `changed` that cannot be changed on a pool of the given driver."""
     return _fixed(changed, (*_POOL_CHANGES[driver], "size", "volume.snapshots.expiry"))
 
 
 def fixed_volume_keys(driver: str, changed: Iterable[str]) -> list[str]:
-    """Those of the changed keys that a volume in a pool of this driver keeps for its life, sorted."""
+    """Return the sorted keys among `changed` that cannot be changed on a volume of the given driver."""
     return _fixed(changed, (*_VOLUME_CHANGES[driver], *CUSTOM))
 
 

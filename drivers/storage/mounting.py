@@ -1,7 +1,8 @@
-"""Pools in which each volume is a file system of its own.
+"""Base class for storage drivers in which each volume is a separately mounted file system.
 
-Owns where and when volumes are mounted, and that none is half made; leaves to drivers what a volume is kept in. A small
-file system lies at the place of the pool, with a directory for each volume."""
+It decides where and when volumes are mounted, and rolls back partly created ones. The pool's mount point is a small
+tmpfs with one directory per volume.
+"""
 
 import os
 import re
@@ -22,69 +23,71 @@ from lxdnode.drivers.undo import Undo
 
 logger = structlog.get_logger(__name__)
 _LASTING = (Kind.CONTAINER, Kind.CUSTOM)
-"""Volumes that are mounted as long as their pool is in use. The others are only while somebody looks into them."""
+"""Volume types that stay mounted while their pool is in use. Others are mounted only on demand."""
 _turns: defaultdict[Path, trio.Semaphore] = defaultdict(lambda: trio.Semaphore(1))
-"""Who looks into a snapshot or image. A semaphore, since a stream that breaks off is closed by another task."""
+"""Serializes access to each snapshot or image. A semaphore, because an aborted stream is closed by another task."""
 _brought: set[Path] = set()
-"""The pools whose volumes this process has mounted: a daemon that died may have left some in between."""
+"""Pools whose volumes this process has mounted. A previous daemon may have left that half done."""
 
 
 _FRESH = re.compile(r"\..*\.fresh")
-"""The names of volumes with which restores begin. No container can have one."""
+"""Matches the temporary volumes of restores. No container can have such a name."""
 
 
 class Mounting(Driver):
-    """What drivers have in common whose volumes must be mounted. The methods below are theirs; each raises DriverError,
-    and can be repeated after a crash."""
+    """A storage driver whose volumes must be mounted individually.
+
+    The methods that subclasses implement raise `DriverError` on failure, and can be repeated after a crash.
+    """
 
     @abstractmethod
     async def _attach(self) -> None:
-        """Has what the pool stands on there, after a reboot too."""
+        """Make the pool's backing storage available, including after a reboot."""
 
     @abstractmethod
     async def _detach(self) -> None:
-        """Gives it back. No volume is mounted any more."""
+        """Release the pool's backing storage. All volumes are already unmounted."""
 
     async def _tidy(self) -> None:
-        """Removes what a daemon that died has left which is no volume."""
+        """Delete leftovers of a previous daemon process that are not volumes."""
 
     @abstractmethod
     async def _all(self) -> list[Volume]:
-        """All volumes that there are."""
+        """Return all volumes in the pool."""
 
     @abstractmethod
     async def _make(self, volume: Volume) -> None:
-        """Makes an empty file system."""
+        """Create a volume with an empty file system."""
 
     @abstractmethod
     async def _mount(self, volume: Volume, path: Path, options: str) -> None:
-        """Mounts one, with these options (`nosuid,...`, "" for none) and the pool's."""
+        """Mount a volume with the pool's mount options plus the comma-separated `options`, which may be empty."""
 
     async def _unmount(self, volume: Volume) -> None:
-        """Takes a volume from its path; nothing when it is not mounted. DriverError when it is used."""
+        """Unmount a volume if it is mounted, or raise `DriverError` if it is busy."""
         path = self.path(volume)
         while await trio.Path(path).is_mount():
             await run("umount", path)
 
     async def _can_clone(self, source: Volume, target: Volume) -> bool:
-        """Whether a volume can be made of another one at once, with the size that it is to have."""
+        """Return whether `target`, with its configured size, can be created as a clone of `source`."""
         return True
 
     async def _fitted(self, target: Volume, source: Volume, origin: Driver) -> Volume:
-        """A volume with the keys that it needs to take what another one has, file by file."""
+        """Return `target` with the configuration that it needs to hold a file-by-file copy of `source`."""
         return target
 
     @abstractmethod
     async def _clone(self, source: Volume, target: Volume) -> None:
-        """Makes one with what another one has at this moment, where that can be."""
+        """Create `target` as a point-in-time clone of `source`."""
 
     @abstractmethod
     async def _rename(self, volume: Volume, renamed: Volume) -> None:
-        """Gives one that is not mounted another name."""
+        """Rename an unmounted volume."""
 
     @abstractmethod
     async def _destroy(self, volume: Volume) -> None:
-        """Removes one that is not mounted; nothing when there is none."""
+        """Delete an unmounted volume if it exists."""
 
     # The pool.
 
@@ -104,18 +107,19 @@ class Mounting(Driver):
             _brought.add(self.mount_point)
 
     async def _bring(self, volume: Volume) -> None:
-        """A volume that cannot be mounted leaves the others of use.
+        """Set up one volume when its pool is mounted. Failures are logged, so that the other volumes stay usable.
 
-        What a restore was about to put into a container's place is made anew by whoever repeats it."""
+        A leftover temporary volume of a restore is deleted, since a retry recreates it.
+        """
         try:
             if volume.kind is Kind.CONTAINER and _FRESH.fullmatch(volume.name):
                 await self.delete_volume(volume)
             else:
                 await self._appear(volume)
-            if volume.kind not in _LASTING:  # A daemon may have died while it looked into it.
+            if volume.kind not in _LASTING:  # A daemon may have died while it was mounted.
                 await self._unmount(volume)
         except DriverError as error:
-            logger.error("a volume cannot be used", pool=self.pool, volume=str(volume), error=str(error))
+            logger.error("failed to mount a volume", pool=self.pool, volume=str(volume), error=str(error))
 
     @property
     def is_mounted(self) -> bool:
@@ -132,11 +136,13 @@ class Mounting(Driver):
         if self.mount_point.exists():
             self.mount_point.rmdir()
 
-    # Where volumes are.
+    # Volume mount points.
 
     async def _appear(self, volume: Volume) -> None:
-        """Has a volume at its path: its files, or (a snapshot, an image) a directory for `mounted`. One that cannot be
-        mounted has no directory: nobody writes beside it."""
+        """Create a volume's mount point, and mount it unless it is a snapshot or image.
+
+        If mounting fails, the directory is removed so that nothing is written to it.
+        """
         path = self.path(volume)
         directory, mode = DIRECTORIES[volume.kind]
         for above in reversed(path.relative_to(self.mount_point / directory).parents):
@@ -161,7 +167,7 @@ class Mounting(Driver):
         await self._appear(volume)
 
     async def _is_usable(self, volume: Volume) -> bool:
-        """Whether a volume that is mounted can be written."""
+        """Return whether a mounted volume is writable."""
         return not os.statvfs(self.path(volume)).f_flag & os.ST_RDONLY
 
     async def release(self, volume: Volume) -> None:
@@ -169,7 +175,7 @@ class Mounting(Driver):
 
     @asynccontextmanager
     async def _away(self, volume: Volume) -> AsyncIterator[None]:
-        """Has a volume unmounted during the block."""
+        """Keep a volume unmounted during the `async with` block."""
         async with Undo() as undo:
             undo.add(f"mount {volume} again", self._appear, volume)
             await self._disappear(volume)
@@ -199,7 +205,7 @@ class Mounting(Driver):
             await self._appear(volume)
             async with self.mounted(volume) as path:
                 path.chmod(DIRECTORIES[volume.kind][1])
-                for left in path.iterdir():  # ext4 begins with `lost+found`; its tools make it again when they need it.
+                for left in path.iterdir():  # Remove ext4's `lost+found`. Its tools recreate it when needed.
                     left.rmdir()
                 if image is not None:
                     await image.unpack(path)
@@ -208,9 +214,9 @@ class Mounting(Driver):
 
     @asynccontextmanager
     async def _making(self, volume: Volume) -> AsyncIterator[None]:
-        """Removes a volume again when the block fails. DriverError when there is one already."""
+        """Delete a new volume if the `async with` block fails. Raises `DriverError` if the volume already exists."""
         if await self.has_volume(volume):
-            raise DriverError(f"{self.place(volume)} exists already; it is not taken over as {volume}")
+            raise DriverError(f"Cannot create {volume}: {self.place(volume)} already exists")
         async with Undo() as undo:
             undo.add(f"remove {volume}", self.delete_volume, volume)
             yield
@@ -252,7 +258,7 @@ class Mounting(Driver):
     async def rename_volume(self, volume: Volume, name: str) -> None:
         renamed = Volume(volume.kind, name)
         if await self.has_volume(renamed):
-            raise DriverError(f"{self.place(renamed)} exists already; {volume} keeps its name")
+            raise DriverError(f"Cannot rename {volume}: {self.place(renamed)} already exists")
         async with Undo() as undo:
             undo.add(f"mount {volume} again", self._appear, volume)
             await self._disappear(volume)

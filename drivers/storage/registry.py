@@ -1,6 +1,4 @@
-"""The storage drivers by name.
-
-Owns which drivers exist."""
+"""Look up storage drivers by name."""
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Driver
@@ -14,7 +12,7 @@ _DRIVERS: dict[str, type[Driver]] = {driver.name: driver for driver in (Btrfs, C
 
 
 def find(name: str) -> type[Driver]:
-    """The driver of that name. DriverError with LXD's words for an unknown one."""
+    """Return the storage driver class with the given name, or raise `DriverError` if it is unknown."""
     if name not in _DRIVERS:
         raise DriverError(f"Invalid value: {name} (not one of [{' '.join(_DRIVERS)}])")
     return _DRIVERS[name]

@@ -1,6 +1,7 @@
-"""A volume between two servers by rsync, over any stream of bytes both ways (spec/migration.md 5).
+"""Transfer a volume between servers with rsync over any bidirectional byte stream.
 
-Owns the options of both sides, which are part of LXD's protocol; refuses to know what carries the bytes."""
+The rsync options of both sides are part of LXD's migration protocol.
+"""
 
 import os
 import subprocess
@@ -17,7 +18,8 @@ _BLOCK = 128 * 1024
 _SENDER = ("-ar", "--devices", "--numeric-ids", "--partial", "--sparse")
 _RECEIVER = ("--server", "-vlogDtpre.iLsfx", "--numeric-ids", "--devices", "--partial", "--sparse")
 _EXACT = "--modify-window=-1"
-"""The receiver's own: times are compared to the nanosecond, as a container that runs writes on after a first pass."""
+"""Receiver option that compares times to the nanosecond, since a running container keeps writing after the first pass.
+"""
 _FEATURES = {
     "xattrs": ("--xattrs", "--filter=-x security.selinux"),
     "delete": ("--delete",),
@@ -27,17 +29,17 @@ _FEATURES = {
     "checksum": ("--checksum",),
 }
 FEATURES = frozenset(_FEATURES)
-"""What two sides may agree upon; both must have the same. Other servers know the first three alone. `checksum`: all
-files are read, since their times do not tell whether they are the same."""
+"""Optional rsync features, on which both sides must agree. LXD knows only the first three. `checksum` compares all file
+contents when times are unreliable.
+"""
 VANISHED = 24
-"""rsync's status, on both sides, when files went away while one read: the container runs."""
+"""rsync's exit code, on both sides, when source files vanished, as they do in a running container."""
 _NOT_WRITTEN = 11
-"""Its status when a file cannot be written, as in a full volume."""
+"""rsync's exit code when a file cannot be written, such as on a full volume."""
 
 
 class Duplex(Protocol):
-    """The connection to the other rsync. `receive` gives b"" once the other side has ended its direction, `finish`
-    ends ours."""
+    """Connection to the peer's rsync. `receive` returns b"" at EOF, and `finish` sends EOF."""
 
     async def receive(self) -> bytes: ...
     async def send(self, data: bytes) -> None: ...
@@ -45,11 +47,18 @@ class Duplex(Protocol):
 
 
 async def send(volume: Path, connection: Duplex, *, features: Collection[str] = (), limit: str = "") -> None:
-    """Sends the content of a volume. DriverError with rsync's words. `limit`: `rsync.bwlimit` of its pool, which holds
-    where two servers differ in their native way (spec/migration.md 5)."""
+    """Send a volume's contents with rsync.
+
+    Args:
+        features: rsync features negotiated with the peer.
+        limit: The pool's `rsync.bwlimit`.
+
+    Raises:
+        DriverError: rsync failed.
+    """
     inside, outside = os.pipe(), os.pipe()
-    # rsync starts its "remote shell", which joins it with our two pipes (dash knows no two-digit descriptors). It ends
-    # with what comes from the other side, since rsync waits for its end before it closes what goes there.
+    # rsync's "remote shell" connects it to our two pipes (bash, because dash has no two-digit descriptors). The shell
+    # exits at the peer's EOF, since rsync waits for it before closing its own output.
     joined = f"bash -c 'cat <&0 >&{outside[1]} {inside[0]}<&- & exec cat <&{inside[0]} {outside[1]}>&-'"
     argv = (
         "rsync",
@@ -80,8 +89,16 @@ async def send(volume: Path, connection: Duplex, *, features: Collection[str] = 
 async def receive(
     volume: Path, connection: Duplex, *, features: Collection[str] = (), list_first: bool = False
 ) -> None:
-    """Fills a volume with what the other side sends. DriverError with rsync's words; what came until then stays.
-    `list_first`: all names come before any file, so that none is sent that is there under another of its names."""
+    """Receive a volume's contents with rsync.
+
+    Args:
+        features: rsync features negotiated with the peer.
+        list_first: Transfer the complete file list first, so that a file that exists under another hard link is not
+            resent.
+
+    Raises:
+        DriverError: rsync failed. Files received so far are kept.
+    """
     own = (_EXACT, "--no-inc-recursive") if list_first else (_EXACT,)
     async with jail.running(
         *("rsync", *_RECEIVER, *own, *_options(features), ".", "/volume/"),
@@ -102,12 +119,12 @@ def _options(features: Collection[str]) -> list[str]:
 async def _join(
     process: trio.Process, to_rsync: trio.abc.SendStream, from_rsync: trio.abc.ReceiveStream, connection: Duplex
 ) -> None:
-    """Copies both ways until both directions have ended, and rsync with them."""
+    """Relay data between rsync and the connection until both directions are closed and rsync has exited."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_feed, connection.receive, to_rsync)
         while data := await from_rsync.receive_some(_BLOCK):
             await connection.send(bytes(data))
-        # The sender would fail at our end, and its words would take the place of the reason.
+        # Sending EOF would make the sender fail, and its error would hide the real cause.
         if from_rsync is process.stdout and await process.wait() == _NOT_WRITTEN:
             nursery.cancel_scope.cancel()
         else:
@@ -116,7 +133,7 @@ async def _join(
 
 
 async def _feed(read: Callable[[], Awaitable[bytes]], to_rsync: trio.abc.SendStream) -> None:
-    """What comes goes to rsync; once that has ended, what still comes is read all the same, up to its end."""
+    """Copy incoming data to rsync. If rsync exits early, keep draining the connection until EOF."""
     while data := await read():
         with suppress(trio.BrokenResourceError):
             await to_rsync.send_all(data)

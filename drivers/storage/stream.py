@@ -1,6 +1,4 @@
-"""A volume as a stream of bytes, from the member that has it to the one that gets it.
-
-Owns tar's options and that half a stream is an error on both sides; refuses to know who they are."""
+"""Transfer a volume between members as a tar stream. A truncated stream is an error on both sides."""
 
 import subprocess
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -14,8 +12,11 @@ _ATTRIBUTES = ("--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
 
 
 async def send(volume: Path) -> AsyncGenerator[bytes, None]:
-    """All of a volume, its own mode and owners included, in blocks. DriverError with tar's words, perhaps after many
-    of them."""
+    """Stream a volume as a tar archive, including the mode and owner of its top directory.
+
+    Raises:
+        DriverError: tar failed, possibly after some blocks were yielded.
+    """
     argv = ("tar", "--format=posix", "--sparse", *_ATTRIBUTES, "-cf", "-", "-C", "/volume", ".")
     async with jail.running(
         *argv, name=f"sending {volume}", reads={"/volume": volume}, stdout=subprocess.PIPE
@@ -25,8 +26,11 @@ async def send(volume: Path) -> AsyncGenerator[bytes, None]:
 
 
 async def receive(chunks: AsyncIterator[bytes], volume: Path) -> None:
-    """Fills a volume (an empty directory) with what `send` gave. DriverError with tar's words; what came until then
-    stays, for the caller to remove."""
+    """Extract the output of `send` into an empty volume directory.
+
+    Raises:
+        DriverError: tar failed. The caller must remove the partial result.
+    """
     argv = ("tar", "-p", *_ATTRIBUTES, "-xf", "-", "-C", "/volume")
     async with jail.running(
         *argv, name=f"receiving {volume}", writes={"/volume": volume}, stdin=subprocess.PIPE
@@ -35,24 +39,24 @@ async def receive(chunks: AsyncIterator[bytes], volume: Path) -> None:
 
 
 def blocks(process: trio.Process) -> AsyncIterator[bytes | bytearray]:
-    """What a tool writes, until it ends. No generator: one more would have to be closed when a stream breaks off."""
+    """Return an async iterator over a process's stdout. It is not a generator, which would need closing on abort."""
     assert process.stdout is not None
     return process.stdout
 
 
 async def feed(process: trio.Process, chunks: AsyncIterator[bytes]) -> None:
-    """Gives a tool all that it is to read."""
+    """Write a stream to a process's stdin, then close it."""
     assert process.stdin is not None
     try:
         async for chunk in chunks:
             await process.stdin.send_all(chunk)
     except trio.BrokenResourceError:
-        pass  # It has ended, and its status says why.
+        pass  # The process has exited, and its status will report why.
     await process.stdin.aclose()
 
 
 async def joined(first: bytes, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-    """A stream with its beginning again, which somebody has read."""
+    """Yield the already consumed bytes `first`, followed by the rest of the stream."""
     yield first
     async for chunk in chunks:
         yield chunk

@@ -1,7 +1,7 @@
-"""Trees of files, as every driver without snapshots of its own copies and removes them (spec/storage.md 8).
+"""Copy, sync, measure and delete directory trees, for drivers without native snapshots.
 
-Owns the options of cp, rsync and find; refuses to know pools. A tree may be that of a container that runs, and that
-changes it meanwhile: the tools work in a jail."""
+A running container may change a tree concurrently, so cp, rsync and find run in the sandbox.
+"""
 
 import os
 import subprocess
@@ -20,28 +20,33 @@ from lxdnode.drivers.storage.btrfs import subvolumes
 from lxdnode.drivers.storage.rsync import VANISHED
 
 _OPTIONS = ("-a", "-HAX", "--sparse", "--devices", "--delete", "--checksum", "--numeric-ids", "--stderr=all")
-"""Without the last, the process that writes hands its complaint to another one, which may be ended before it tells."""
+"""Without `--stderr=all`, rsync's writer passes its errors to another process, which may be killed before printing
+them.
+"""
 _LIST_FIRST = "--no-inc-recursive"
-"""No file is copied again that is there under another of its names."""
+"""Avoids copying a file again that already exists under another hard link."""
 _FILL = ("-dR", "--preserve=mode,ownership,timestamps,links,xattr", "--reflink=auto")
 _SLEEP = ("clock_nanosleep",)
-"""When its work is done, rsync sleeps twice for 20 ms before it looks whether its other processes have ended. Where it
-cannot sleep it looks at once. `--bwlimit` waits by another call."""
+"""Blocked for rsync, which otherwise sleeps twice for 20 ms before checking that its children have exited. `--bwlimit`
+uses a different system call.
+"""
 _LONG = "?" * 3000 + "*"
-"""Matches the paths that come near the 4096 bytes which rsync can handle. A container can make longer ones."""
+"""Matches paths that approach rsync's limit of 4096 bytes. A container can create longer ones."""
 _BRIEF, _DEEPEST = 0.1, 16
-"""Seconds and levels of directories, within which a tree is removed without a tool."""
+"""Limits in seconds and directory levels for deleting a tree in-process, without `find`."""
 _PAUSE = 0.2
-"""Seconds for which a container stands still at first, in the hope that this is all."""
+"""Seconds to keep a container frozen initially, in case the entire copy finishes in that time."""
 
 
 async def fill(source: Path, target: Path, *, limit: str = "", still: Still | None = None) -> None:
-    """As `copy`, for a `target` that is empty: cp is faster than rsync. What cp cannot do (a file
-    vanished, an attribute that the target does not take), rsync finishes, or says why not.
+    """Copy a tree into an empty directory with cp, falling back to the slower rsync if cp fails.
 
-    `still`: the source is a container that runs, and the copy is of one moment. A small one stands still for it; a
-    large one goes on while most is copied, and stands still for the rest. Its root can hold the tool up meanwhile: a
-    file that becomes a pipe is opened, and nobody writes to it. When the container ends, the rest is copied anew."""
+    Args:
+        limit: `rsync.bwlimit` of the source's pool.
+        still: Freezes a running source container to get a consistent copy. A small one stays frozen throughout; a large
+            one runs during the first pass and is frozen for the final one. The container can hang the first pass with a
+            FIFO, so that pass is abandoned if the container stops.
+    """
     if still is None:
         await _fill(source, target, limit)
     elif not await _fill_at_once(source, target, limit, still):
@@ -51,12 +56,12 @@ async def fill(source: Path, target: Path, *, limit: str = "", still: Still | No
 
 
 async def _fill_at_once(source: Path, target: Path, limit: str, still: Still) -> bool:
-    """Whether all was copied before the source went on. Otherwise most of it is there, and `copy` does the rest."""
+    """Run the first copy pass, and return whether it finished while the source was still frozen."""
     ended, is_copied = trio.Event(), False
 
     async def work() -> None:
         nonlocal is_copied
-        with suppress(DriverError):  # The second time will do, or say why not.
+        with suppress(DriverError):  # The second pass will finish the copy or report the error.
             await _fill(source, target, limit)
             is_copied = True
         ended.set()
@@ -67,7 +72,7 @@ async def _fill_at_once(source: Path, target: Path, limit: str, still: Still) ->
 
     async with trio.open_nursery() as nursery:
         async with still():
-            nursery.start_soon(work)  # Not before: a container can take seconds to freeze, and change files meanwhile.
+            nursery.start_soon(work)  # Only once frozen: freezing can take seconds, during which files change.
             with trio.move_on_after(_PAUSE):
                 await ended.wait()
             in_time = is_copied
@@ -88,9 +93,13 @@ async def _fill(source: Path, target: Path, limit: str) -> None:
 
 
 async def copy(source: Path, target: Path, *, limit: str = "") -> None:
-    """Makes `target` (a directory that exists) equal to `source`; `limit` is `rsync.bwlimit` of the source's pool.
+    """Make the existing directory `target` identical to `source`, using rsync.
 
-    Files that vanish meanwhile are no failure: the source may be a container that runs."""
+    Files that vanish during the copy are ignored, since the source may be a running container.
+
+    Args:
+        limit: `rsync.bwlimit` of the source's pool.
+    """
     words = ("rsync", *_OPTIONS, _LIST_FIRST, "--bwlimit", limit or "0", "/source/", "/target/")
     reads, writes = {"/source": source}, {"/target": target}
     async with jail.running(*words, name="rsync", reads=reads, writes=writes, allowed=(0, VANISHED), denied=_SLEEP):
@@ -98,18 +107,21 @@ async def copy(source: Path, target: Path, *, limit: str = "") -> None:
 
 
 async def restore(source: Path, target: Path, *, limit: str = "") -> None:
-    """As `copy`, for a `target` that a container has had. It is on the disk afterwards."""
+    """Make a directory that a container has used identical to `source`, and flush it to disk."""
     await prepare_refill(target)
     await copy(source, target, limit=limit)
     await sync(target)
 
 
 async def prepare_refill(path: Path) -> None:
-    """Removes from a tree what rsync, which is to fill it again, cannot put right.
+    """Remove everything from a tree that rsync could not fix when syncing over it.
 
-    All but one name of each file: rsync makes hard links, but never parts them. What lies too deep for it to delete.
-    Subvolumes: no tool for files changes read-only ones. Immutable and append-only flags. DriverError when something is
-    mounted in it."""
+    That is extra hard links, which rsync never splits, overlong paths, btrfs subvolumes, which may be read-only, and
+    immutable and append-only flags.
+
+    Raises:
+        DriverError: Something is mounted inside the tree.
+    """
     await trio.to_thread.run_sync(refuse_mounts, path)
     await trio.to_thread.run_sync(subvolumes.delete_below, path)
     await trio.to_thread.run_sync(_clear_flags, path)
@@ -118,7 +130,7 @@ async def prepare_refill(path: Path) -> None:
 
 
 async def size(path: Path, *, changed_since: float = 0.0) -> int:
-    """Bytes of the files in a tree that have changed since a time of the clock. What vanishes meanwhile is left out."""
+    """Return the total size in bytes of the files in a tree that changed after the Unix time `changed_since`."""
     words = ("find", "/tree", "-type", "f", "-newerct", f"@{changed_since:f}", "-printf", "%s\\n")
     total, rest = 0, b""
     async with jail.running(*words, name="find", reads={"/tree": path}, stdout=subprocess.PIPE, allowed=(0, 1)) as find:
@@ -130,17 +142,17 @@ async def size(path: Path, *, changed_since: float = 0.0) -> int:
 
 
 async def sync(*paths: Path) -> None:
-    """Has all on the disk that was written to the file systems of some directories. DriverError."""
+    """Flush the file systems that contain the given directories to disk."""
     await _wait_for_disk(syncing.sync_file_system, paths)
 
 
 async def sync_names(*folders: Path) -> None:
-    """Has on the disk what was made, renamed and removed in some directories, but no content of files. DriverError."""
+    """Flush the entries of the given directories to disk, but not the contents of their files."""
     await _wait_for_disk(syncing.sync_folder, folders)
 
 
 async def sync_device(device: Path) -> None:
-    """Has a block device keep what is only in its cache. DriverError."""
+    """Flush the cached writes of a block device."""
     await _wait_for_disk(syncing.sync_device, [device])
 
 
@@ -149,13 +161,15 @@ async def _wait_for_disk(call: Callable[[Path], None], paths: Iterable[Path]) ->
         try:
             await trio.to_thread.run_sync(call, path)
         except OSError as error:
-            raise DriverError(f"What is in {path} cannot be written to the disk: {error.strerror}") from None
+            raise DriverError(f"Failed to flush {path} to disk: {error.strerror}") from None
 
 
 async def remove(path: Path) -> None:
-    """Removes a tree; nothing when there is none. DriverError when something is mounted in it.
+    """Recursively delete a path if it exists, including any btrfs subvolumes that a container created in it.
 
-    The root user of a container can make subvolumes of btrfs, which no tool removes with what is in them."""
+    Raises:
+        DriverError: Deletion failed, or something is mounted inside the tree.
+    """
     if is_directory(path):
         await remove_in_threads(path)
     else:
@@ -163,7 +177,7 @@ async def remove(path: Path) -> None:
 
 
 async def remove_in_threads(path: Path) -> None:
-    """As `remove`, where even the first look may have to wait."""
+    """Recursively delete a path like `remove`, but run even the first lookup in a worker thread because it may block."""
     is_tree = await trio.to_thread.run_sync(_prepare_removal, path)
     if is_tree and not await trio.to_thread.run_sync(_empty_if_small, path, abandon_on_cancel=True):
         words = ("find", "/tree", "-ignore_readdir_race", "-xdev", "-mindepth", "1", "-delete")
@@ -172,7 +186,7 @@ async def remove_in_threads(path: Path) -> None:
         except DriverError:  # Inode flags are rare, so they are looked for only in what find has left.
             await trio.to_thread.run_sync(_clear_flags, path)
             await jail.run(*words, writes={"/tree": path})
-    await trio.to_thread.run_sync(_remove_emptied, path)  # It waits while a container lists the directory.
+    await trio.to_thread.run_sync(_remove_emptied, path)  # Blocks while a container is listing the directory.
 
 
 def _clear_flags(path: Path) -> None:
@@ -183,7 +197,7 @@ def _clear_flags(path: Path) -> None:
 
 
 def _prepare_removal(path: Path) -> bool:
-    """Whether there is a directory to be emptied."""
+    """Check for mounts and delete subvolumes under a path. Returns False if it is not a directory."""
     if not is_directory(path):
         return False
     refuse_mounts(path)
@@ -192,17 +206,24 @@ def _prepare_removal(path: Path) -> bool:
 
 
 def _empty_if_small(path: Path) -> bool:
-    """Removes what is in a directory until the time is over or something fails; whether that was all. A jail takes
-    longer to start than a small tree to go. Large ones are left to find, which does not wait for Python's lock."""
+    """Try to empty a directory in-process within a short time, and return whether that succeeded.
+
+    Starting a sandbox takes longer than deleting a small tree. Large trees are left to find, which does not need the
+    GIL.
+    """
     try:
         _empty(path, None, time.monotonic() + _BRIEF, _DEEPEST)
-    except OSError:  # find says what is wrong.
+    except OSError:  # find will report the error.
         return False
     return True
 
 
 def _empty(name: str | Path, parent: int | None, deadline: float, levels: int) -> None:
-    """Goes by descriptors and single names, and follows no link. OSError, also when the time or the levels are over."""
+    """Empty a directory recursively, using descriptors and never following symlinks.
+
+    Raises:
+        OSError: Deletion failed, or the time or depth limit was exceeded.
+    """
     directory = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
     try:
         with os.scandir(directory) as entries:
@@ -219,12 +240,15 @@ def _empty(name: str | Path, parent: int | None, deadline: float, levels: int) -
 
 
 def refuse_mounts(path: Path) -> None:
-    """DriverError when something is mounted in a tree. Its files would be removed or shifted with the others: find goes
-    into a mount of the same file system, and rsync and a shift into all. Blocks."""
+    """Raise `DriverError` if anything is mounted inside a tree. Blocks.
+
+    The mount's files would be deleted or shifted too: find enters mounts of the same file system, and rsync and ID
+    shifting enter all.
+    """
     real = path.resolve()
     for point, _source in mountinfo.mounts():
         if point != real and point.is_relative_to(real):
-            raise DriverError(f"The files in {path} cannot be changed: something is mounted on {point}")
+            raise DriverError(f"Cannot modify the files in {path}: something is mounted on {point}")
 
 
 def _remove_emptied(path: Path) -> None:
@@ -235,4 +259,4 @@ def _remove_emptied(path: Path) -> None:
         else:
             path.unlink(missing_ok=True)
     except OSError as error:
-        raise DriverError(f"{path} cannot be removed: {error.strerror}") from None
+        raise DriverError(f"Failed to remove {path}: {error.strerror}") from None

@@ -1,10 +1,10 @@
-"""What is replicated of a trusted client certificate; its id is its fingerprint."""
+"""Database record of a trusted client certificate, keyed by its fingerprint."""
 
 from lxdnode.node.store.documents import Record, Table
 
 
 class Certificate(Record, frozen=True):
-    """`(certificates, "", FINGERPRINT)`. `certificate` is PEM; the fingerprint is the SHA-256 of its DER, in hex."""
+    """A trusted client certificate in PEM format, stored at `(certificates, "", FINGERPRINT)`."""
 
     name: str
     certificate: str

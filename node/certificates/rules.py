@@ -1,4 +1,4 @@
-"""What may be written about trusted certificates (spec/security.md 4, spec/rest.md 2)."""
+"""Database queries and transactions for trusted client certificates."""
 
 import base64
 import ssl
@@ -12,22 +12,30 @@ from lxdnode.node.wire.fingerprint import fingerprint_of
 
 
 def check_type(kind: str) -> None:
-    """Only client certificates exist."""
+    """Check that a certificate type is "client", the only supported type."""
     if kind != "client":
         raise Invalid(f"Unknown request type {kind}")
 
 
 def decode(text: str) -> bytes:
-    """The DER of a certificate given as base64, also in lines, as pylxd sends it. Invalid when it is none."""
+    """Decode a base64 certificate to DER. Line breaks, as sent by pylxd, are allowed.
+
+    Raises:
+        Invalid: The text is not a valid certificate.
+    """
     try:
         der = base64.b64decode("".join(text.splitlines()), validate=True)
-    except ValueError as error:  # binascii.Error, and one of its own for what is no ASCII
+    except ValueError as error:  # binascii.Error, or a plain ValueError for non-ASCII input.
         raise Invalid(f"illegal base64 data in certificate: {error}") from None
     return readable(der)
 
 
 def readable(der: bytes) -> bytes:
-    """The same DER. Invalid when it could not be judged later on: OpenSSL takes more in a handshake."""
+    """Check that a DER certificate can be parsed, and return it. OpenSSL accepts more than this in a handshake.
+
+    Raises:
+        Invalid: The certificate is malformed.
+    """
     try:
         x509.load_der_x509_certificate(der).not_valid_after_utc  # noqa: B018 - dates are read when they are asked for
     except (ValueError, x509.InvalidVersion) as error:
@@ -36,7 +44,12 @@ def readable(der: bytes) -> bytes:
 
 
 def find(view: View, prefix: str) -> tuple[str, Certificate]:
-    """(fingerprint, record) of the certificate whose fingerprint begins with `prefix`. NotFound."""
+    """Return the full fingerprint and record of the trusted certificate whose fingerprint starts with `prefix`.
+
+    Raises:
+        NotFound: No certificate matches.
+        Invalid: More than one certificate matches.
+    """
     exact = view.get(CERTIFICATES, prefix)
     if exact is not None:
         return prefix, exact
@@ -49,7 +62,7 @@ def find(view: View, prefix: str) -> tuple[str, Certificate]:
 
 
 def add(draft: Draft, der: bytes, name: str) -> str:
-    """Trusts a certificate; returns its fingerprint."""
+    """Add a DER certificate to the trust store, and return its fingerprint."""
     fingerprint = fingerprint_of(der)
     if draft.get(CERTIFICATES, fingerprint) is not None:
         raise Invalid("Certificate already in trust store")
@@ -58,7 +71,7 @@ def add(draft: Draft, der: bytes, name: str) -> str:
 
 
 def change(draft: Draft, fingerprint: str, name: str | None, kind: str | None) -> None:
-    """Renames a certificate; a field that is None stays."""
+    """Update a trusted certificate's name and validate its type. Arguments that are None are ignored."""
     full, record = find(draft, fingerprint)
     if kind is not None:
         check_type(kind)
@@ -70,7 +83,7 @@ def change(draft: Draft, fingerprint: str, name: str | None, kind: str | None) -
 
 
 def remove(draft: Draft, fingerprint: str) -> str:
-    """Ends the trust in a certificate; returns its full fingerprint."""
+    """Remove a certificate from the trust store, and return its full fingerprint."""
     full, _record = find(draft, fingerprint)
     draft.delete(CERTIFICATES, full)
     return full

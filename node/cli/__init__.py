@@ -1,4 +1,4 @@
-"""The `lxd-node` command: a daemon, its setting up, and the care of its cluster. Containers are driven with `lxc`."""
+"""The `lxd-node` command, which runs and configures the daemon and administers its cluster."""
 
 import sys
 
@@ -21,16 +21,16 @@ _PRECONDITION = 412
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def lxd_node() -> None:
-    """Run lxd-node, a container manager that speaks LXD's API, and care for its cluster.
+    """Run lxd-node, a container manager with LXD's API, and administer its cluster.
 
-    \b
-    Every command works on one state directory: --dir, else $LXD_DIR, else /var/lib/lxd-node.
-    Containers, images, networks and pools are driven with the `lxc` client:
-      LXD_DIR=/var/lib/lxd-node lxc launch IMAGE NAME
+    Every command uses one state directory: --dir, else $LXD_DIR, else /var/lib/lxd-node.
 
-    \b
-    A first member:                       lxd-node daemon &  lxd-node waitready  lxd-node init --auto
-    A cluster:                            lxd-node init (it asks), or lxd-node cluster join
+    To set up a first server, start `lxd-node daemon`, then run `lxd-node waitready` and `lxd-node init --auto`. To set
+    up a cluster, use `lxd-node init` (interactive) or `lxd-node cluster join`.
+
+    Manage containers, images, networks and storage pools with the `lxc` client:
+
+        LXD_DIR=/var/lib/lxd-node lxc launch IMAGE NAME
     """
 
 
@@ -43,14 +43,17 @@ for command in (recovery.recover, recovery.backup, recovery.restore, cluster_cer
     cluster.add_command(command)
 
 _UNANSWERED = (
-    "\nError: there is no terminal, and nobody to answer: give what is asked for as an option (see --help), or run "
-    "this in a terminal"
+    "\nError: cannot prompt for input because there is no terminal: pass the value as an option (see "
+    "--help), or run this command in a terminal"
 )
 
 
 def main() -> None:
-    """The entry point. Exit codes: 0 done, 1 refused or failed, 2 wrong usage or the
-    wrong member (another one holds more), 130 interrupted."""
+    """Run the `lxd-node` command line.
+
+    The exit code is 0 on success, 1 on failure, 2 for a usage error or when recovery should run on a more up-to-date
+    member, and 130 when interrupted.
+    """
     try:
         sys.exit(lxd_node.main(prog_name="lxd-node", standalone_mode=False) or 0)
     except ApiError as error:

@@ -1,4 +1,4 @@
-"""`lxd-node certificate` and `lxd-node cluster certificate`: replaces what a member, or the whole cluster, shows."""
+"""The `lxd-node certificate` and `lxd-node cluster certificate` commands, which replace TLS certificates."""
 
 from pathlib import Path
 from urllib.parse import quote
@@ -15,12 +15,15 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 @directory_option
 @click.argument("certificate", type=_FILE)
 @click.argument("key", type=_FILE)
-@click.option("--member", metavar="NAME", help="Of the cluster's member NAME, instead of the one asked.")
+@click.option(
+    "--member", metavar="NAME", help="Replace the certificate of cluster member NAME instead of the local one."
+)
 def certificate(directory: str | None, certificate: Path, key: Path, member: str | None) -> None:
-    """Replace a member's own certificate and key by those in the files CERTIFICATE and KEY (PEM).
+    """Replace a member's own certificate and key with the PEM files CERTIFICATE and KEY.
 
-    A server that is in no cluster shows it to its clients. In a cluster it is what members know each other by: all of
-    them must be there."""
+    A standalone server presents this certificate to its clients. In a cluster, members use it to authenticate each
+    other, and all members must be online.
+    """
     path = "/internal/certificate" + (f"?target={quote(member, safe='')}" if member else "")
     Client(state_directory(directory)).ask("PUT", path, {"certificate": _text(certificate), "key": _text(key)})
     click.echo("The certificate was replaced")
@@ -31,14 +34,15 @@ def certificate(directory: str | None, certificate: Path, key: Path, member: str
 @click.argument("certificate", type=_FILE)
 @click.argument("key", type=_FILE)
 def cluster_certificate(directory: str | None, certificate: Path, key: Path) -> None:
-    """Replace the certificate and key that all servers of the cluster show, by those in CERTIFICATE and KEY (PEM).
+    """Replace the cluster's certificate and key with the PEM files CERTIFICATE and KEY.
 
-    Members that are away take it when they return. Clients that know the old one must be told."""
+    Offline members switch when they come back. Clients that pinned the old certificate must accept the new one.
+    """
     body = {"cluster_certificate": _text(certificate), "cluster_certificate_key": _text(key)}
     Client(state_directory(directory)).ask("PUT", "/1.0/cluster/certificate", body)
     click.echo("The cluster's certificate was replaced")
 
 
 def _text(path: Path) -> str:
-    """What is in a file; what is no text cannot be PEM, which the daemon says."""
+    """Read a PEM file, replacing undecodable bytes so that the daemon reports the invalid content."""
     return path.read_text(errors="replace")

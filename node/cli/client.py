@@ -1,6 +1,4 @@
-"""A client of the daemon on this host, over its unix socket.
-
-Owns requests, operations that are waited for, and their failures as ApiError; refuses TLS, which `lxc` does."""
+"""Synchronous API client for the local daemon's Unix socket, used by the command line."""
 
 import http.client
 import json
@@ -14,7 +12,7 @@ DEFAULT_DIRECTORY = "/var/lib/lxd-node"
 
 
 class ApiError(Exception):
-    """The daemon refused or failed; the text is its own words. `code` is the HTTP status, 0 when nobody answered."""
+    """An API request or command failed. `code` is the HTTP status, or 0 if there was no response."""
 
     def __init__(self, message: str, code: int = 0) -> None:
         super().__init__(message)
@@ -33,37 +31,40 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 def state_directory(given: str | None = None) -> Path:
-    """The state directory: the one given, else $LXD_DIR, else /var/lib/lxd-node."""
+    """Return the state directory: the given path, else $LXD_DIR, else /var/lib/lxd-node."""
     return Path(given or os.environ.get("LXD_DIR") or DEFAULT_DIRECTORY)
 
 
 class Client:
-    """Asks the daemon whose state is in `directory`."""
+    """API client for the daemon that uses the state directory `directory`."""
 
     def __init__(self, directory: Path, timeout: float | None = None) -> None:
         self.socket = directory / "unix.socket"
         self._timeout = timeout
 
     def ask(self, method: str, path: str, body: object = None) -> Any:
-        """The `metadata` of the answer. An operation is waited for, and its `metadata` returned. `bytes` are sent as
-        they are, anything else as JSON."""
+        """Send an API request and return the response's `metadata`.
+
+        For a background operation, wait for it and return its `metadata`. A `bytes` body is sent as is; any other body
+        is encoded as JSON.
+        """
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
         status, answer = self._exchange(method, path, data)
         try:
             envelope = json.loads(answer or b"{}")
         except json.JSONDecodeError as error:
-            raise ApiError(f"{method} {path}: the answer is no JSON: {error}") from error
+            raise ApiError(f"{method} {path}: the response is not valid JSON: {error}") from error
         if status >= 400:
-            raise ApiError(str(envelope.get("error", f"answer {status}")), status)
+            raise ApiError(str(envelope.get("error", f"HTTP status {status}")), status)
         if envelope.get("type") == "async":
             return self._wait(envelope["operation"])
         return envelope.get("metadata")
 
     def fetch(self, path: str) -> bytes:
-        """The body of a GET that answers a file."""
+        """Send a GET request and return the raw response body."""
         status, answer = self._exchange("GET", path, None)
         if status >= 400:
-            raise ApiError(str(json.loads(answer).get("error", f"answer {status}")), status)
+            raise ApiError(str(json.loads(answer).get("error", f"HTTP status {status}")), status)
         return answer
 
     def _exchange(self, method: str, path: str, body: bytes | None) -> tuple[int, bytes]:
@@ -79,7 +80,7 @@ class Client:
             connection.close()
 
     def exists(self, path: str) -> bool:
-        """Whether a GET of the path finds something."""
+        """Return whether an API resource exists, that is, whether a GET succeeds rather than returning 404."""
         try:
             self.ask("GET", path)
         except ApiError as error:
@@ -89,8 +90,11 @@ class Client:
         return True
 
     def wait_ready(self, timeout: float | None) -> None:
-        """Returns once the daemon answers as trusted and its containers have started. ApiError after `timeout`
-        seconds."""
+        """Wait until the daemon is ready and has started its containers.
+
+        Raises:
+            ApiError: The daemon was not ready within `timeout` seconds.
+        """
         deadline = None if timeout is None else time.monotonic() + timeout
         while True:
             try:
@@ -99,7 +103,7 @@ class Client:
             except ApiError as error:
                 if deadline is not None and time.monotonic() >= deadline:
                     raise ApiError(f"the daemon is not ready after {timeout:g} s: {error}", error.code) from error
-            # There is no event to wait for: the socket itself does not exist before the daemon made it.
+            # Poll, because the socket does not exist until the daemon creates it.
             time.sleep(0.05)
 
     def _wait(self, operation: str) -> Any:

@@ -1,4 +1,4 @@
-"""`lxd-node cluster`: who is in the cluster, how they are, and how to join and leave."""
+"""The `lxd-node cluster` commands: list members, show status, join, remove and leave."""
 
 import socket
 import ssl
@@ -14,8 +14,13 @@ from lxdnode.node.cli.output import format_option, progress, show, show_losses, 
 from lxdnode.node.settings.keys import with_port
 from lxdnode.node.wire.fingerprint import fingerprint_of_pem
 
-_RENEWED = "It has the cluster's key, so the cluster shows another certificate now: clients must accept that anew"
-_TO_RENEW = 'It has the key of the certificate that you gave the cluster. Replace both: "lxd-node cluster certificate"'
+_RENEWED = (
+    "The removed member has the cluster's key, so the cluster certificate was replaced: clients must accept the new one"
+)
+_TO_RENEW = (
+    'The removed member has the key of your custom cluster certificate. Replace both with "lxd-node cluster '
+    'certificate"'
+)
 
 _LIST = ("name", "url", "role", "status", "message", "version", "heartbeat_age", "clock_skew")
 _STATUS = ("name", "role", "phase", "heartbeat_age", "clock_skew", "applied", "certificate", "version")
@@ -23,14 +28,14 @@ _STATUS = ("name", "role", "phase", "heartbeat_age", "clock_skew", "applied", "c
 
 @click.group()
 def cluster() -> None:
-    """List, join and remove the members of the cluster."""
+    """Inspect and manage the cluster and its members."""
 
 
 @cluster.command("list")
 @directory_option
 @format_option
 def list_members(directory: str | None, style: str) -> None:
-    """List the members, and how many more of them may fail."""
+    """List the cluster members and show how many more can fail without loss of quorum."""
     client = Client(state_directory(directory))
     rows = _members(client)
     show(rows, _LIST, style)
@@ -43,7 +48,7 @@ def list_members(directory: str | None, style: str) -> None:
 @click.argument("name")
 @format_option
 def show_member(directory: str | None, name: str, style: str) -> None:
-    """Show one member."""
+    """Show the cluster member NAME."""
     found = [row for row in _members(Client(state_directory(directory))) if row["name"] == name]
     if not found:
         raise ApiError(f"there is no member called {name}; see lxd-node cluster list")
@@ -54,50 +59,53 @@ def show_member(directory: str | None, name: str, style: str) -> None:
 @directory_option
 @format_option
 def status(directory: str | None, style: str) -> None:
-    """Show how the store does: leader, term, what each member has applied, and what needs a hand."""
+    """Show the Raft leader and term, each member's applied index, and problems that need attention."""
     answer = Client(state_directory(directory)).ask("GET", "/internal/cluster/status")
     if style == "table":
         store = answer["store"]
         leader, level = answer["leader"] or "(none)", store["level"]
-        click.echo(f"leader {leader}, term {store['term']}, index {store['applied']}, level {level}")
+        click.echo(f"leader {leader}, term {store['term']}, index {store['applied']}, schema version {level}")
     show(answer["members"], _STATUS, style)
     for line in _trouble(answer) if style == "table" else ():
         click.echo(visible(line))
 
 
 def _reserve(answer: dict[str, Any]) -> str:
-    """How many members can be lost before the cluster takes no changes."""
+    """Describe how many more members can fail before the cluster loses quorum."""
     if answer["excluded"]:
         return str(answer["excluded"])
     if answer["missing"]:
-        return f"the cluster takes no changes: start {', '.join(answer['missing'])}"
+        return f"the cluster has no quorum and is read-only: start {', '.join(answer['missing'])}"
     count = answer["raft"]["may_fail"]
     if count:
         return f"{count} more {'member' if count == 1 else 'members'} may fail"
     voters = ", ".join(answer["raft"]["voters"])
-    return f"no other member may fail: the cluster needs a majority of its voters ({voters}) to take changes"
+    return f"no other member may fail: the cluster needs a majority of its voters ({voters}) to accept changes"
 
 
 def _trouble(answer: dict[str, Any]) -> Iterator[str]:
-    """What needs a hand, a line each."""
+    """Yield one line for each problem in the cluster status that needs an administrator's attention."""
     yield from filter(None, (answer["outdated"], answer["excluded"]))
     if answer["store"]["disk_full"]:
-        yield "the disk of this member has no room for the store: make some below its state directory"
+        yield (
+            "the disk of this member is too full for the database: free up space on the file system of its state "
+            "directory"
+        )
     if answer["certificate"] != "valid":
         yield f"the cluster's certificate: {answer['certificate']} (lxd-node cluster certificate)"
     for name, words in answer["wrong_clocks"].items():
-        yield f"the clock of {name} is {words} the leader's: set it (chrony, ntpd)"
+        yield f"the clock of {name} is {words} the leader's: synchronize it (chrony, ntpd)"
     yield from answer.get("full_pools", ())  # The daemon may be older than this command.
     for item in answer["unknown"]:
-        yield f"unknown data (lxd-node adopt, lxd-node forget): {item}"
+        yield f"unknown data without a database record (see lxd-node adopt and lxd-node forget): {item}"
     for item in answer["unknown_images"]:
-        yield f"files of an unknown image (lxc image import adds it again, else remove them): {item}"
+        yield f"files of an unknown image (add it again with lxc image import, or delete them): {item}"
 
 
 @cluster.command()
 @directory_option
 def leader(directory: str | None) -> None:
-    """Print the name of the leading member."""
+    """Print the name of the cluster's Raft leader."""
     name = Client(state_directory(directory)).ask("GET", "/internal/cluster/status")["leader"]
     if not name:
         raise ApiError("the cluster has no leader now: a majority of its voters is not reachable")
@@ -107,19 +115,21 @@ def leader(directory: str | None) -> None:
 @cluster.command()
 @directory_option
 @click.argument("address")
-@click.option("--name", help="Name of this member; the host's name without it.")
-@click.option("--address", "own", metavar="HOST[:PORT]", help="Own address, if none is set yet.")
+@click.option("--name", help="Name of this member (default: the host name).")
+@click.option("--address", "own", metavar="HOST[:PORT]", help="Address of this server, if none is configured yet.")
 @click.option("--password", prompt=True, hide_input=True, help="Trust password of the cluster.")
-@click.option("--fingerprint", help="Fingerprint that the cluster's certificate must have; asked without it.")
+@click.option(
+    "--fingerprint", help="Expected fingerprint of the cluster's certificate (default: prompt for confirmation)."
+)
 def join(
     directory: str | None, address: str, name: str | None, own: str | None, password: str, fingerprint: str | None
 ) -> None:
-    """Join the cluster of the member at ADDRESS (host[:port]). A server that is in it already stays as it is."""
+    """Join the cluster of the member at ADDRESS (host[:port]). Does nothing if this server is already in it."""
     target = with_port(address)
     certificate = fetch_certificate(target)
     confirm_certificate(certificate, fingerprint)
     if _is_in_cluster(directory, certificate):
-        click.echo(f"this server is a member of the cluster at {target} already")
+        click.echo(f"this server is already a member of the cluster at {target}")
         return
     body = {
         "enabled": True,
@@ -138,10 +148,13 @@ def join(
 @cluster.command()
 @directory_option
 @click.argument("name")
-@click.option("--force", is_flag=True, help="Remove it though it holds containers or cannot be reached.")
+@click.option("--force", is_flag=True, help="Remove the member even if it has containers or is unreachable.")
 def remove(directory: str | None, name: str, force: bool) -> None:
-    """Remove a member from the cluster. With --force, what only that one has is listed, and given up."""
-    from lxdnode.node.wire.keypair import is_own_make  # Slow to load, and no other command needs it.
+    """Remove the member NAME from the cluster.
+
+    With --force, objects that exist only on that member are listed and dropped from the database.
+    """
+    from lxdnode.node.wire.keypair import is_own_make  # Slow to import, and only this command needs it.
 
     client, path = Client(state_directory(directory)), f"/1.0/cluster/members/{quote(name, safe='')}"
     lost = client.ask("GET", f"/internal/cluster/recover?without={quote(name, safe='')}") if force else []
@@ -157,17 +170,22 @@ def remove(directory: str | None, name: str, force: bool) -> None:
 @cluster.command()
 @directory_option
 def leave(directory: str | None) -> None:
-    """Make this server, which its cluster goes on without, one of its own. Its containers and volumes stay.
+    """Convert this server to a standalone server after it was removed from its cluster or left out of a recovery.
 
-    The containers that start with the host start. When one was made anew in the cluster meanwhile, there are two. A
-    server whose store lacks its last changes keeps only their data, until they are adopted."""
+    Its containers and volumes are kept, and containers set to autostart are started. A container that was recreated in
+    the cluster in the meantime then exists twice. If this server's database lacks its latest changes, only the data is
+    kept; recover it with `lxd-node adopt`.
+    """
     with progress("leaving"):
         Client(state_directory(directory)).ask("PUT", "/1.0/cluster", {"enabled": False})
-    click.echo("This server is one of its own now, with all its data. What its lists lack, lxd-node adopt finds")
+    click.echo(
+        "This server is now standalone and has kept all its data. Use lxd-node adopt to recover anything that is "
+        "not listed"
+    )
 
 
 def _is_in_cluster(directory: str | None, certificate: str) -> bool:
-    """Whether this server is in the cluster with that certificate: a join that broke off may have come to its end."""
+    """Return whether this server is already in the cluster with this certificate, e.g. after an interrupted join."""
     state = state_directory(directory)
     if not Client(state).ask("GET", "/1.0/cluster")["enabled"]:
         return False
@@ -176,21 +194,21 @@ def _is_in_cluster(directory: str | None, certificate: str) -> bool:
 
 
 def fetch_certificate(address: str) -> str:
-    """The certificate (PEM) that the server at host:port shows."""
+    """Return the PEM certificate presented by the server at host:port."""
     host, _colon, port = address.rpartition(":")
     try:
         return ssl.get_server_certificate((host.strip("[]"), int(port)), timeout=10)
     except (OSError, ValueError) as error:
-        raise ApiError(f"{address} does not answer: {error}") from error
+        raise ApiError(f"cannot connect to {address}: {error}") from error
 
 
 def confirm_certificate(certificate: str, expected: str | None) -> None:
-    """Compares the fingerprint with the expected one, or asks the user."""
+    """Verify a certificate against the expected fingerprint, or prompt the user if none is given."""
     shown = fingerprint_of_pem(certificate)
     if expected is None:
         click.confirm(f"Is {shown} the fingerprint of the cluster's certificate?", abort=True)
     elif expected.lower().replace(":", "") != shown:
-        raise ApiError(f"the server shows the certificate {shown}, expected {expected}: is this the right address?")
+        raise ApiError(f"the server presented certificate {shown}, expected {expected}: is this the right address?")
 
 
 def _members(client: Client) -> list[dict[str, Any]]:

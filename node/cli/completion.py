@@ -1,4 +1,4 @@
-"""`lxd-node completion`: the script with which a shell completes the command."""
+"""The `lxd-node completion` command, which prints shell completion scripts."""
 
 import click
 from click.shell_completion import get_completion_class
@@ -8,7 +8,7 @@ from click.shell_completion import get_completion_class
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @click.pass_context
 def completion(context: click.Context, shell: str) -> None:
-    """Print the completion script of a shell: eval "$(lxd-node completion bash)"."""
+    """Print the completion script for a shell. Usage: eval "$(lxd-node completion bash)"."""
     kind = get_completion_class(shell)
     assert kind is not None
     click.echo(kind(context.find_root().command, {}, "lxd-node", "_LXD_NODE_COMPLETE").source())

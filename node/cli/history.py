@@ -1,4 +1,4 @@
-"""`lxd-node history`: what was changed, when, by whom, and from what to what."""
+"""The `lxd-node history` command, which shows the audit history of database changes."""
 
 import difflib
 from collections.abc import Callable, Iterator
@@ -19,16 +19,24 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def choices(command: F) -> F:
-    """The options that say which changes, and how to print them."""
+    """Add the history filter and output options to a command."""
     options = (
-        click.option("--since", metavar="INDEX|TIME", help="All behind an index of the log, or from a time on (UTC)."),
-        click.option("--until", metavar="INDEX|TIME", help="Up to an index or a time."),
-        click.option("--object", metavar="URL|KEY", help="Of one object: /1.0/instances/web, or TABLE/GROUP/NAME."),
-        click.option("--author", help="By one author: unix:UID, certificate:FINGERPRINT, login:USER or member:NUMBER."),
         click.option(
-            "--limit", type=click.IntRange(1), help=f"At most so many; without --since the last {_LAST} by default."
+            "--since", metavar="INDEX|TIME", help="Show changes after this log index, or from this time (UTC)."
         ),
-        click.option("--diff", is_flag=True, help="Show each document before and after."),
+        click.option("--until", metavar="INDEX|TIME", help="Show changes up to this log index or time."),
+        click.option(
+            "--object", metavar="URL|KEY", help="Show changes to one object: /1.0/instances/web, or TABLE/GROUP/NAME."
+        ),
+        click.option(
+            "--author", help="Filter by requestor: unix:UID, certificate:FINGERPRINT, login:USER or member:NUMBER."
+        ),
+        click.option(
+            "--limit",
+            type=click.IntRange(1),
+            help=f"Maximum number of changes (default without --since: the last {_LAST}).",
+        ),
+        click.option("--diff", is_flag=True, help="Show a diff of each changed record."),
         format_option,
     )
     for option in reversed(options):
@@ -40,12 +48,15 @@ def choices(command: F) -> F:
 @directory_option
 @choices
 def history(directory: str | None, style: str, diff: bool, **wanted: Any) -> None:
-    """Show what was changed in the cluster, when, by whom, and from what to what.
+    """Show the history of changes to the cluster: what changed, when, and who requested it.
 
-    \b
-      lxd-node history --diff                                  the last changes, as differences
-      lxd-node history --since 2026-01-31T12:00 --author unix:0
-      lxd-node history --since 0 --object /1.0/profiles/web --format json
+    Examples:
+
+        lxd-node history --diff
+
+        lxd-node history --since 2026-01-31T12:00 --author unix:0
+
+        lxd-node history --since 0 --object /1.0/profiles/web --format json
     """
     client = Client(state_directory(directory))
     rows = collect(lambda values: client.ask("GET", f"/internal/history?{urlencode(values)}"), wanted)
@@ -53,7 +64,7 @@ def history(directory: str | None, style: str, diff: bool, **wanted: Any) -> Non
 
 
 def collect(ask: Callable[[dict[str, str]], Any], wanted: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """The rows that `ask` gives, page after page; in the place of what nobody knows a row {"gap": [from, to]}."""
+    """Yield history entries, fetching them page by page with `ask`. A missing range yields {"gap": [from, to]}."""
     left = wanted["limit"] or (None if wanted["since"] else _LAST)
     values = {name: str(value) for name, value in wanted.items() if value}
     while left is None or left > 0:
@@ -76,7 +87,7 @@ def _gap(after: int, index: int) -> dict[str, Any]:
 
 
 def print_history(rows: Iterator[dict[str, Any]], style: str, diff: bool) -> None:
-    """Prints rows; differences, one change below the other, or a table."""
+    """Print history entries in the requested format, or as diffs."""
     if style in ("json", "yaml"):
         show(list(rows), _COLUMNS, style)
     elif diff:
@@ -87,7 +98,7 @@ def print_history(rows: Iterator[dict[str, Any]], style: str, diff: bool) -> Non
 
 
 def _shortened(row: dict[str, Any]) -> dict[str, Any]:
-    """A row as a line of a table."""
+    """Convert a history entry to a compact table row."""
     if "gap" in row:
         return {"index": row["gap"][0], "request": _words(row)}
     kind, _colon, name = row["author"].partition(":")
@@ -96,7 +107,7 @@ def _shortened(row: dict[str, Any]) -> dict[str, Any]:
 
 def _words(row: dict[str, Any]) -> str:
     first, last = row["gap"]
-    return f"(what was changed from {first} to {last} is not known any more)"
+    return f"(changes {first} to {last} are no longer in the history)"
 
 
 def _described(row: dict[str, Any]) -> str:
@@ -110,7 +121,7 @@ def _described(row: dict[str, Any]) -> str:
 
 
 def _difference(before: Any, after: Any) -> list[str]:
-    """What was and what is, line by line, with what is the same around it."""
+    """Return the lines of a unified diff between two records, rendered as YAML."""
     old, new = ([] if one is None else _lines(one) for one in (before, after))
     compared = list(difflib.unified_diff(old, new, lineterm="", n=2))
     return [line for line in compared if not line.startswith(("---", "+++", "@@"))]

@@ -1,4 +1,4 @@
-"""How commands print: tables for people, JSON and YAML for programs, and progress on what takes long."""
+"""Output helpers for the command line: tables, JSON, YAML, CSV and progress indicators."""
 
 import json
 import sys
@@ -18,12 +18,12 @@ format_option = click.option(
     type=click.Choice(["table", "json", "yaml", "csv"]),
     default="table",
     show_default=True,
-    help="How to print the answer.",
+    help="Output format.",
 )
 
 
 def show(rows: Sequence[dict[str, Any]], columns: Sequence[str], style: str) -> None:
-    """Prints rows; tables and CSV have the given columns, JSON and YAML everything."""
+    """Print rows in the given format. Tables and CSV show only `columns`; JSON and YAML show all fields."""
     if style == "json":
         click.echo(json.dumps(rows, indent=2))
     elif style == "yaml":
@@ -39,7 +39,7 @@ def _show_table(rows: Sequence[dict[str, Any]], columns: Sequence[str]) -> None:
     table = Table(*(column.replace("_", " ").upper() for column in columns))
     for row in rows:
         table.add_row(*(Text(_text(row.get(column))) for column in columns))
-    # Without a terminal a table must not be folded to 80 columns: scripts read its lines.
+    # Do not wrap at 80 columns without a terminal: scripts parse the lines.
     Console(width=None if sys.stdout.isatty() else 200).print(table)
 
 
@@ -50,20 +50,20 @@ def _text(value: object) -> str:
 
 
 def visible(text: str) -> str:
-    """With escapes for what a terminal would obey, or not show: others have chosen names, versions and requests."""
+    """Escape non-printable characters, so that untrusted text cannot send control sequences to the terminal."""
     return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
 
 
 @contextmanager
 def progress(what: str) -> Iterator[None]:
-    """Shows that work goes on, on a terminal; says nothing elsewhere."""
+    """Show a spinner with a message while the block runs, if stderr is a terminal."""
     with Console(stderr=True).status(what):
         yield
 
 
 def show_losses(lost: Sequence[str]) -> None:
-    """Says what the cluster will not know any more; the data stay where they are."""
+    """Print the objects that will be dropped from the cluster database. Their data stays on disk."""
     if lost:
-        click.echo("Given up (its data stay where they are):")
+        click.echo("Dropped from the database (the data stays on disk):")
     for one in sorted(lost):
         click.echo(f"  {visible(one)}")

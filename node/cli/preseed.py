@@ -1,6 +1,4 @@
-"""Sets a server up from LXD's preseed (spec/clustering.md 4): config, networks, pools, profiles, then the cluster.
-
-Owns the order and the way back: when a step fails, what the earlier ones did is undone in reverse."""
+"""Apply an LXD preseed in order: configuration, networks, storage pools, profiles, then clustering."""
 
 from collections.abc import Callable
 from typing import Any
@@ -20,7 +18,11 @@ _FIELDS = {
 
 
 def apply(client: Client, preseed: Preseed) -> None:
-    """Carries a preseed out. ApiError with the words of the step that failed; nothing of it stays then."""
+    """Apply a preseed to the server, rolling back all earlier steps if one fails.
+
+    Raises:
+        ApiError: A step failed, or the preseed has an unsupported section.
+    """
     for section, content in preseed.items():
         if content and section not in _SECTIONS:
             raise ApiError(f'Cannot apply the preseed: section "{section}" is not supported. Remove it', 400)
@@ -62,7 +64,7 @@ def _apply_config(client: Client, config: dict[str, Any], undo: list[Callable[[]
 
 
 def _apply_object(client: Client, collection: str, item: dict[str, Any], undo: list[Callable[[], object]]) -> None:
-    """Makes an object, or lays the given keys over one that exists."""
+    """Create a network, pool or profile from a preseed entry, or merge the entry into an existing one."""
     url = f"{collection}/{quote(item['name'], safe='')}"
     wanted = {**item, "config": {key: _text(value) for key, value in (item.get("config") or {}).items()}}
     if not client.exists(url):
@@ -85,7 +87,7 @@ def _apply_object(client: Client, collection: str, item: dict[str, Any], undo: l
 
 
 def _apply_cluster(client: Client, section: dict[str, Any]) -> None:
-    """Bootstraps or joins; a server that is clustered already keeps its cluster."""
+    """Bootstrap or join a cluster as the preseed specifies. Does nothing if the server is already clustered."""
     if not section.get("enabled") or client.ask("GET", "/1.0/cluster")["enabled"]:
         return
     try:
@@ -95,7 +97,7 @@ def _apply_cluster(client: Client, section: dict[str, Any]) -> None:
 
 
 def _text(value: object) -> str:
-    """YAML's own types as the texts that the API takes."""
+    """Convert a YAML scalar to the string form that the API expects."""
     if isinstance(value, bool):
         return "true" if value else "false"
     return "" if value is None else str(value)

@@ -1,4 +1,4 @@
-"""`lxd-node cluster recover`, `backup` and `restore`: what to do when the majority, or the data, is gone for good."""
+"""The `lxd-node cluster recover`, `backup` and `restore` commands for disaster recovery."""
 
 import os
 import stat
@@ -15,36 +15,42 @@ from lxdnode.node.cli.output import progress, show_losses
 
 @click.command()
 @directory_option
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
 def recover(directory: str | None, yes: bool) -> None:
-    """Make this survivor writable when the majority of the voters is gone for good.
+    """Make this member writable again after a majority of the voters has been permanently lost.
 
-    All members are asked for some seconds first. It is refused while a majority answers, since that elects a leader by
-    itself, and with exit code 2 when another survivor holds more, which is named. Members of the old epoch are refused
-    until they are reset and join again. What only the other members hold is listed first, and given up."""
+    All members are contacted for a few seconds first. Recovery is refused if a majority responds, because it can elect
+    a leader by itself. It is also refused, with exit code 2, if another surviving member has a more recent log; that
+    member is named.
+
+    The other members are rejected until they are reset and join again. Objects that exist only on them are listed
+    first, then dropped from the database.
+    """
     client = Client(state_directory(directory))
     show_losses(client.ask("GET", "/internal/cluster/recover"))
     if not yes:
-        click.echo("Members that are away now take no changes once they reach this one, and must join anew.")
-        click.confirm("Is the majority gone for good, and not only cut off?", abort=True)
+        click.echo("Members that are offline now become read-only when they reach this member, and must join again.")
+        click.confirm("Is the majority permanently lost, and not just disconnected?", abort=True)
     with progress("comparing the survivors"):
         renewed = client.ask("POST", "/internal/cluster/recover")
-    compared = ", ".join(renewed["asked"]) or "no other member answered"
+    compared = ", ".join(renewed["asked"]) or "no other member responded"
     click.echo(f"This member is writable in epoch {renewed['epoch']}; compared with: {compared}")
-    click.echo(f"All entries up to {renewed['index']} are kept; what only lost members held cannot be proven kept.")
+    click.echo(
+        f"All log entries up to {renewed['index']} are kept. Entries that only the lost members had may be missing."
+    )
     if renewed["index"] > renewed["commit"]:
         first = renewed["commit"] + 1
         click.echo(
-            f"Entries {first} to {renewed['index']} may never have been acknowledged to anybody; they are in force now."
+            f"Entries {first} to {renewed['index']} may never have been acknowledged to a client, but are now applied."
         )
-    click.echo(f"The store before is in {renewed['kept']}")
+    click.echo(f"The previous database was saved in {renewed['kept']}")
 
 
 @click.command()
 @directory_option
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 def backup(directory: str | None, file: Path) -> None:
-    """Write all documents into FILE, while everything runs. Data of containers and images are not in it."""
+    """Write an online backup of the cluster database to FILE. Container and image data is not included."""
     with progress("backing up"):
         data = Client(state_directory(directory)).fetch("/internal/cluster/backup")
         try:
@@ -56,14 +62,17 @@ def backup(directory: str | None, file: Path) -> None:
 
 
 def _opened(file: Path) -> BinaryIO:
-    """Where a backup goes: the cluster's key is in it. A file is made anew, since others may read the old one, or have
-    it open."""
+    """Open the backup destination for writing.
+
+    A regular file is recreated with mode 0600, because the backup contains the cluster's key and others may be able to
+    read the old file or have it open.
+    """
     with suppress(FileNotFoundError):
         found = file.lstat()
         if not stat.S_ISREG(found.st_mode) and found.st_uid not in (0, os.geteuid()):
-            raise ApiError(f"{file} is no plain file, and another account has made it: choose another name")
+            raise ApiError(f"{file} is not a regular file and is owned by another user: choose another name")
         is_link = stat.S_ISLNK(found.st_mode)
-        is_output = is_link and file.exists() and file.samefile("/proc/self/fd/1")  # The host needs /dev/stdout.
+        is_output = is_link and file.exists() and file.samefile("/proc/self/fd/1")  # Never unlink /dev/stdout.
         is_stream = not stat.S_ISREG(found.st_mode) and file.exists() and not file.is_file()
         if is_output or is_stream:
             return file.open("wb")
@@ -74,15 +83,16 @@ def _opened(file: Path) -> BinaryIO:
 @click.command()
 @directory_option
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
 def restore(directory: str | None, file: Path, yes: bool) -> None:
-    """Make the documents of the backup FILE those of this member, alone and in a new epoch.
+    """Restore the cluster database from the backup FILE, with this server as the only member of a new epoch.
 
-    Containers that were made since keep their data, of which `lxd-node adopt` makes them again. What the backup has of
-    other members is listed first, and given up.
+    Containers created since the backup keep their data; recover them with `lxd-node adopt`. Objects on other members
+    are listed first, then dropped from the database.
 
-    Of a backup of this cluster only those certificates are trusted that are so now as well. A trust password or
-    settings of logins that were changed since are unset."""
+    When restoring a backup of the same cluster, only certificates that are also trusted now remain trusted. The trust
+    password and login settings are unset if they have changed since the backup.
+    """
     client = Client(state_directory(directory))
     try:
         data = file.read_bytes()
@@ -90,9 +100,9 @@ def restore(directory: str | None, file: Path, yes: bool) -> None:
         raise ApiError(f"{file}: {error.strerror}") from error
     show_losses(client.ask("POST", "/internal/cluster/restore?dry_run=1", data))
     if not yes:
-        click.confirm(f"What was changed since {file} was written is given up. Go on?", abort=True)
+        click.confirm(f"All changes made since {file} was written will be lost. Continue?", abort=True)
     with progress("restoring"):
         renewed = client.ask("POST", "/internal/cluster/restore", data)
-    click.echo(f"The documents of index {renewed['index']} are in force, in epoch {renewed['epoch']}")
-    click.echo("Look who is trusted now: lxc config trust list, and core.trust_password in lxc config show")
-    click.echo(f"The store before is in {renewed['kept']}")
+    click.echo(f"Restored the database to index {renewed['index']}, in epoch {renewed['epoch']}")
+    click.echo("Review who is trusted now: lxc config trust list, and core.trust_password in lxc config show")
+    click.echo(f"The previous database was saved in {renewed['kept']}")

@@ -1,4 +1,4 @@
-"""`lxd-node init`: sets a new server up, by questions, by defaults (--auto) or from YAML (--preseed)."""
+"""The `lxd-node init` command, which sets up a new server interactively, with defaults, or from a preseed."""
 
 import socket
 import sys
@@ -64,7 +64,10 @@ class _AutoOptions:
 
     @property
     def pool(self) -> dict[str, Any]:
-        """The pool, as in a preseed. --storage-pool names a pool on a new device or loop file, or else its source."""
+        """The storage pool as a preseed entry.
+
+        With a new device or loop file, --storage-pool is the pool's name. Otherwise it is the pool's source.
+        """
         size = f"{self.storage_create_loop}GB" if self.storage_create_loop else None
         source = self.storage_create_device if self.creates_storage else self.storage_pool
         return {
@@ -76,13 +79,20 @@ class _AutoOptions:
 
 @click.command()
 @directory_option
-@click.option("--auto", is_flag=True, help="Ask nothing: a storage pool, a bridge, and the default profile.")
+@click.option("--auto", is_flag=True, help="Do not prompt: set up a storage pool, a bridge and the default profile.")
 @click.option("--preseed", "from_yaml", is_flag=True, help="Read YAML in LXD's preseed format from standard input.")
-@click.option("--network-address", "--address", metavar="HOST", help="With --auto: serve the API over TLS there.")
 @click.option(
-    "--network-port", type=click.IntRange(1, 65535), metavar="PORT", help=f"With --auto: its port (default: {_PORT})."
+    "--network-address", "--address", metavar="HOST", help="With --auto: address on which to serve the HTTPS API."
 )
-@click.option("--trust-password", metavar="TEXT", help="With --auto: let clients add themselves with it.")
+@click.option(
+    "--network-port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help=f"With --auto: port of the HTTPS API (default: {_PORT}).",
+)
+@click.option(
+    "--trust-password", metavar="TEXT", help="With --auto: password that lets clients add their certificates."
+)
 @click.option("--storage-backend", metavar="DRIVER", help=f"With --auto: {', '.join(_BACKENDS)} (default: dir).")
 @click.option("--storage-create-device", metavar="DEVICE", help="With --auto: create the pool on this block device.")
 @click.option(
@@ -145,14 +155,14 @@ def _read() -> preseed.Preseed:
     try:
         wanted = yaml.safe_load(sys.stdin)
     except yaml.YAMLError as error:
-        raise ApiError(f"the preseed is no YAML: {error}") from error
+        raise ApiError(f"the preseed is not valid YAML: {error}") from error
     if not isinstance(wanted, dict):
         raise ApiError("the preseed must be a map with config, networks, storage_pools, profiles or cluster")
     return wanted
 
 
 def _ask(client: Client) -> preseed.Preseed:
-    """Asks what LXD's init asks."""
+    """Build a preseed interactively, with questions like those of `lxd init`."""
     if not click.confirm("Would you like to use clustering?", default=False):
         address = click.prompt("Address for the API over TLS (empty: unix socket only)", default="", show_default=False)
         password = click.prompt("Trust password", default="", hide_input=True, show_default=False) if address else ""

@@ -1,4 +1,4 @@
-"""`lxd-node store`: looks into the store where it lies, whether its daemon runs or not."""
+"""The `lxd-node store` commands, which read the database files directly, whether or not the daemon is running."""
 
 import json
 from pathlib import Path
@@ -20,26 +20,26 @@ from lxdnode.raft.recovery import Contents
 
 @click.group()
 def store() -> None:
-    """Verify and dump the replicated store of this member, and its history."""
+    """Verify and dump this member's copy of the cluster database and its history."""
 
 
 @store.command()
 @directory_option
 @click.argument("backup", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path))
 def verify(directory: str | None, backup: Path | None) -> None:
-    """Read every record of the store, or of a BACKUP, and check it."""
+    """Read the database, or the file BACKUP, and verify all checksums."""
     contents = _read(directory, backup)
     identity, documents = contents.identity, sum(1 for _ in _documents(contents))
     click.echo(f"cluster {identity.cluster}, epoch {identity.epoch}, member {identity.member}")
     click.echo(f"entries up to {contents.position.index} of term {contents.position.term}, {contents.commit} committed")
-    click.echo(f"{documents} documents, digest {contents.state.digest()}")
+    click.echo(f"{documents} records, digest {contents.state.digest()}")
 
 
 @store.command()
 @directory_option
 @click.argument("backup", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path))
 def dump(directory: str | None, backup: Path | None) -> None:
-    """Print every document of the store, or of a BACKUP, as a line of JSON."""
+    """Print every record in the database, or in the file BACKUP, as one line of JSON."""
     for row in _documents(_read(directory, backup)):
         click.echo(json.dumps(row, default=repr))
 
@@ -48,9 +48,9 @@ def dump(directory: str | None, backup: Path | None) -> None:
 @directory_option
 @choices
 def history(directory: str | None, style: str, diff: bool, **wanted: Any) -> None:
-    """Print what was changed, as `lxd-node history` does, from the files alone: the member may be stopped."""
+    """Show the change history like `lxd-node history`, but read it from disk so the daemon need not be running."""
     contents = _read(directory, None)
-    assert contents.disk is not None, "only a backup has none"
+    assert contents.disk is not None, "only a backup has no history files"
     disk, tail = contents.disk, archive.clip(contents.tail, 0, contents.commit)
 
     def ask(values: dict[str, str]) -> Any:

@@ -1,5 +1,4 @@
-"""`lxd-node adopt` and `forget`: what becomes of volumes that nobody knows, such as those made after a backup that was
-restored."""
+"""The `lxd-node adopt` and `forget` commands for orphaned volumes, such as those newer than a restored backup."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -11,7 +10,7 @@ from lxdnode.node.cli.lifecycle import directory_option
 from lxdnode.node.cli.output import progress
 
 _dry_run = click.option("--dry-run", is_flag=True, help="Only show what would be done.")
-_yes = click.option("--yes", is_flag=True, help="Do not ask.")
+_yes = click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
 _names = click.argument("names", nargs=-1, metavar="[NAME]...")
 
 
@@ -21,10 +20,13 @@ _names = click.argument("names", nargs=-1, metavar="[NAME]...")
 @_yes
 @_names
 def adopt(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str]) -> None:
-    """Make containers, snapshots and custom volumes of data on this member's pools that no document speaks of.
+    """Recover containers, snapshots and custom volumes that exist on this member's pools but not in the database.
 
-    They are what a store says that was kept by `lxd-node cluster restore` or `recover`; else what can be guessed.
-    NAME is a container (with its snapshots), CONTAINER/SNAPSHOT, a volume, or what the list shows; all without it."""
+    Their configuration is taken from a database saved by `lxd-node cluster restore` or `recover`, or else guessed.
+
+    NAME is a container (including its snapshots), CONTAINER/SNAPSHOT, a volume, or a full name from the listing.
+    Without NAME, everything is recovered.
+    """
     client = Client(state_directory(directory))
     found = _choose(client, names)
     for item in found:
@@ -43,7 +45,10 @@ def adopt(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str])
 @_yes
 @_names
 def forget(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str]) -> None:
-    """Delete data on this member's pools that no document speaks of. NAME is as for `adopt`; it must be given."""
+    """Delete data that exists on this member's pools but not in the database.
+
+    NAME is required and has the same form as for `adopt`.
+    """
     client = Client(state_directory(directory))
     found = _choose(client, names)
     for item in found:
@@ -51,14 +56,18 @@ def forget(directory: str | None, dry_run: bool, yes: bool, names: Sequence[str]
     if dry_run or not found:
         return
     if not names:
-        raise ApiError("say what to delete: lxd-node forget NAME...")
+        raise ApiError("specify what to delete: lxd-node forget NAME...")
     if not yes:
-        click.confirm("Delete their data for ever?", abort=True)
+        click.confirm("Permanently delete their data?", abort=True)
     _do(client, "forget", [item["name"] for item in found])
 
 
 def _choose(client: Client, names: Sequence[str]) -> list[dict[str, Any]]:
-    """What the daemon lists of the given names, or all of it. ApiError for one that may be several, or none."""
+    """Return the orphaned volumes that match the given names, or all of them if there are no names.
+
+    Raises:
+        ApiError: A name is ambiguous or matches nothing.
+    """
     with progress("looking"):
         items = client.ask("GET", "/internal/unknown")
     if not names:
@@ -67,18 +76,22 @@ def _choose(client: Client, names: Sequence[str]) -> list[dict[str, Any]]:
     for name in names:
         meant = [item["name"] for item in items if name in (item["name"], _short(item["name"]))]
         if len(meant) != 1:
-            raise ApiError(f"{name} may be {' or '.join(meant)}" if meant else f"no unknown data are called {name}")
+            raise ApiError(
+                f"{name} is ambiguous: it may be {' or '.join(meant)}"
+                if meant
+                else f"no unknown volume is named {name}"
+            )
         chosen |= {item["name"] for item in items if _belongs(item["name"], meant[0])}
     return [item for item in items if item["name"] in chosen]
 
 
 def _short(name: str) -> str:
-    """POOL/containers/NAME without pool and kind."""
+    """Strip the pool and volume type from a name of the form POOL/TYPE/NAME."""
     return name.split("/", 2)[2]
 
 
 def _belongs(name: str, chosen: str) -> bool:
-    """Whether one is the chosen one, or a snapshot of that container."""
+    """Return whether the volume `name` is the volume `chosen` or one of its snapshots."""
     return name == chosen or name.startswith(chosen.replace("/containers/", "/snapshots/", 1) + "/")
 
 

@@ -1,1 +1,1 @@
-"""The cluster: its members, how one joins and leaves, and who can be reached."""
+"""Cluster membership: bootstrap, join, removal, health and disaster recovery."""

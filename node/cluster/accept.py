@@ -1,7 +1,4 @@
-"""Letting a server join: what it sends, what it gets, and the check of what it brings (node/DESIGN.md, "Joining and
-leaving").
-
-Owns the cluster's side of a join; the joining server's is `join.py`."""
+"""Cluster side of a join: the response to a joining server, and the checks on its request."""
 
 from collections.abc import Iterable, Mapping
 
@@ -17,8 +14,14 @@ from lxdnode.node.wire.fingerprint import fingerprint_of_pem
 
 
 class Neighbour(msgspec.Struct):
-    """A member as a server must know it before it has the documents. `proves`: see `Member.proves_itself`; the first
-    release does not say it. The key of `next_fingerprint` may be in use for long before its last step is recorded."""
+    """Address and keys of a cluster member, for a server that has not received the database yet.
+
+    Attributes:
+        proves: The member authenticates with its own key rather than the cluster certificate. The first release omits
+            this.
+        next_fingerprint: Its new key during a rotation, which may be in use long before the rotation is recorded as
+            complete.
+    """
 
     number: int
     address: str
@@ -28,17 +31,20 @@ class Neighbour(msgspec.Struct):
 
     @property
     def keys(self) -> set[str]:
-        """The fingerprints of its own keys."""
+        """The fingerprints of the member's own keys."""
         return {self.fingerprint, self.next_fingerprint} - {""}
 
     def pins(self, shown: str) -> set[str]:
-        """The fingerprints by which it is known when it is dialled. `shown`: the cluster's certificate (PEM), or
-        ""."""
+        """Return the certificate fingerprints to accept when connecting to this member.
+
+        Args:
+            shown: The cluster certificate in PEM format, or "".
+        """
         return self.keys if self.proves or not shown else {*self.keys, fingerprint_of_pem(shown)}
 
 
 class Accepted(msgspec.Struct):
-    """What a joining server gets: whose log it will receive, under which number, and the cluster's key pair."""
+    """Response to a join request: the cluster's ID and epoch, the new member ID, the cluster key pair and the members."""
 
     cluster: str
     epoch: int
@@ -49,16 +55,21 @@ class Accepted(msgspec.Struct):
 
 
 def neighbours(members: list[Member]) -> list[Neighbour]:
-    """The members as a joining server dials and trusts them."""
+    """Return the addresses and keys with which a joining server connects to and authenticates the given members."""
     return [
         Neighbour(one.number, one.address, one.fingerprint, one.proves_itself, one.next_fingerprint) for one in members
     ]
 
 
 def reach(view: View, told: Iterable[Neighbour], shown: str, number: int) -> tuple[str, set[str]]:
-    """(address, fingerprints of its key) of a member, by its document, or before that came by what was told. `shown`:
-    the cluster's certificate (PEM). `view` must be no older than what was told, or empty: a log that catches up shows
-    where members were once, and by which keys they were known."""
+    """Return (address, accepted fingerprints) of a member, from its record or else from `told`.
+
+    Args:
+        view: Must be empty or at least as recent as `told`. A database that is catching up shows old addresses and
+            keys.
+        told: The members as reported by the cluster.
+        shown: The cluster certificate in PEM format.
+    """
     found = find_member(view, number)
     if found is not None:
         return found.address, pins(view, found)
@@ -66,13 +77,20 @@ def reach(view: View, told: Iterable[Neighbour], shown: str, number: int) -> tup
 
 
 Shared = Mapping[str, tuple[str, Mapping[str, str]]]
-"""name -> (driver, configuration without the keys that each member has for itself)."""
+"""Maps a resource name to (driver, configuration without member-specific keys)."""
 
 
 def check_same(kind: str, cluster: Shared, joiner: Shared) -> None:
-    """Whether a server that brings its own objects of a `kind` ("storage pool", "network") has those of the cluster.
+    """Check that a joining server has all the cluster's storage pools or networks, with the same configuration.
 
-    NodeError with LXD's words; what it has in addition is no error."""
+    Additional resources on the joining server are allowed.
+
+    Args:
+        kind: "storage pool" or "network".
+
+    Raises:
+        NodeError: A resource is missing or differs.
+    """
     for name, (driver, config) in sorted(cluster.items()):
         if name not in joiner:
             raise NodeError(f"Missing {kind} {name}")
@@ -86,21 +104,24 @@ def check_same(kind: str, cluster: Shared, joiner: Shared) -> None:
 
 
 def check_certificate(der: bytes) -> None:
-    """Invalid for a certificate that nobody here could read later on: its document would be in everybody's way."""
+    """Raise Invalid if a joining server's certificate cannot be parsed. Once stored, it would affect every member."""
     try:
         x509.load_der_x509_certificate(der).not_valid_after_utc  # noqa: B018 - dates are read when they are asked for
     except (ValueError, x509.InvalidVersion) as error:
-        raise Invalid(f"The certificate of the joining server cannot be read: {error}. Give it another one") from None
+        raise Invalid(f"Cannot parse the certificate of the joining server: {error}. Replace the certificate") from None
 
 
 def check_authority(joiner: Joiner, authority: str | None) -> None:
-    """Invalid when this member has a CA and the joiner none: it would let clients in whom the others refuse."""
+    """Raise Invalid if this member has a CA and the joining server has none.
+
+    That server would accept clients that the other members reject.
+    """
     if authority is not None and not joiner.has_authority:
         raise Invalid(f"The cluster has a CA, and {joiner.name} has none: give it the same server.ca, and restart it")
 
 
 def check_entities(joiner: Joiner) -> None:
-    """Invalid for values of something that is neither a pool nor a network."""
+    """Raise Invalid if `member_config` has an entry that is for neither a storage pool nor a network."""
     for entity, name, _key, _value in joiner.member_config:
         if entity not in ("storage-pool", "network"):
             raise Invalid(f"Unknown entity '{entity}' in member_config for '{name}': use storage-pool or network")

@@ -1,6 +1,7 @@
-"""How this server comes out of its cluster: empty, or with what only it has.
+"""Local side of leaving a cluster: become a standalone server, either empty or with this member's own data.
 
-Owns that nothing is lost on the way; refuses to take a member out (`removals.py` does, on another one)."""
+No data that exists only on this server is deleted.
+"""
 
 from dataclasses import replace
 
@@ -24,15 +25,15 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 _DEPARTURES = "departures"
 _HEAR = 3.0
-"""Seconds in which a member that is asked to leave must hear of its removal by the log. Else it leaves when it does."""
+"""Seconds that a member asked to leave waits to see its removal in the Raft log. Otherwise it leaves when it does."""
 
 
 class _Emptying(msgspec.Struct):
-    """The note that this member had nothing of its own, and has begun to remove its pools."""
+    """Intent record showing that this member had no data of its own and has begun removing its pools."""
 
 
 class Departure:
-    """This server's side of a removal."""
+    """Converts this server to a standalone server after it was removed from its cluster."""
 
     def __init__(self, node: Node, sessions: Sessions, endpoints: Endpoints, nouns: Nouns) -> None:
         self._node = node
@@ -41,42 +42,53 @@ class Departure:
         self._nouns = nouns
 
     async def heed_removal(self, own: Log) -> None:
-        """Leaves the cluster once the others say that this is no member any more: whoever removed it may have died
-        before it could ask for that. A member that holds what nobody else has stays as it is: its containers may have
-        been made anew elsewhere, so somebody has to look before they start."""
+        """Leave the cluster once the Raft log shows that this member was removed.
+
+        The member that removed it may have crashed before asking it to leave. A member with data of its own is left
+        unchanged: its containers may have been recreated elsewhere, so an administrator must check before they start.
+        """
         if not await own.until(lambda: own.is_removed):
             return
         if kept := await self._held():
             logger.error(self._node.store.excluded, kept=kept)
             return
-        logger.warning("this server was removed from its cluster: it is one of its own again")
-        # Not in this task, which ends with the log that is left.
+        logger.warning("this server was removed from its cluster and is becoming standalone")
+        # Use an operation, because this task ends with the old Raft node.
         author = f"member:{self._node.member}"
         self._node.operations.create(
             kind="task", description="Leaving cluster", run=lambda _operation: self.dismiss(), author=author
         )
 
     async def dismiss(self) -> None:
-        """Makes this server one of its own with nothing in it, as whoever has removed it asks. NodeError when it has
-        something that nobody else has."""
+        """Reset this removed member to an empty standalone server.
+
+        Raises:
+            NodeError: The server has data that no other member has.
+        """
         async with self._node.locks.hold("cluster", "leave"):
-            # Who removed this member asks it to leave, and the others' logs tell it as well.
+            # This can be triggered twice: by the removing member's request and by the Raft log.
             if not rules.is_clustered(self._node.store.view()) or not await self._is_taken_out():
                 return
             if kept := await self._held():
-                raise NodeError(f"This server keeps what only it has: {', '.join(kept)}")
+                raise NodeError(f"This server still has data that no other member has: {', '.join(kept)}")
             await self._empty()
 
     async def _is_taken_out(self) -> bool:
-        """Whether the log says so too: a request may come after this server has left by itself, and joined again."""
+        """Return whether the Raft log confirms this member's removal.
+
+        A delayed request can arrive after this server has left and joined again.
+        """
         log = self._node.log
         with trio.move_on_after(_HEAR):
             await log.until(lambda: log.is_removed)
         return log.is_removed
 
     async def leave(self) -> None:
-        """Makes this server, which the cluster goes on without, one of its own with all that it has. Invalid for a
-        member."""
+        """Convert this server to a standalone server with all its data, after its cluster has excluded it.
+
+        Raises:
+            Invalid: The server is not clustered, or is still a member of its cluster.
+        """
         async with self._node.locks.hold("cluster", "leave"):
             if not rules.is_clustered(self._node.store.view()):
                 raise Invalid("This server is not in a cluster")
@@ -86,18 +98,17 @@ class Departure:
             await self._go_on()
 
     async def _held(self) -> list[str]:
-        """Containers and volumes of this member, those included that no document speaks of any more, and pools that may
-        have some."""
+        """Return this member's containers, custom volumes and orphaned volumes, and its pools that cannot be scanned."""
         node, view = self._node, self._node.store.view()
         found = [record.name for _id, record in view.all(CONTAINERS) if record.member == node.member]
         storage = self._nouns.storage
-        if node.notes.get(_DEPARTURES, self._membership, _Emptying) is None:  # Else it has removed them itself.
+        if node.notes.get(_DEPARTURES, self._membership, _Emptying) is None:  # Otherwise it has unmounted them itself.
             found += storage.unmounted(view)
         return sorted({*found, *storage.custom_volumes(view, node.member), *await storage.unknown_paths(view)})
 
     @property
     def _membership(self) -> str:
-        """Names this member in this cluster: a note that a crash has left says nothing of the next one."""
+        """Key for this membership, so that an intent record left by a crash does not apply to a later one."""
         return f"{self._node.log.identity.cluster}-{self._node.member}"
 
     async def _empty(self) -> None:
@@ -111,8 +122,11 @@ class Departure:
         node.notes.delete(_DEPARTURES, membership)
 
     async def _go_on(self) -> None:
-        """The store becomes one of a new cluster with this member alone. The one before is kept,
-        unless the daemon falls just then: the new one has all of it that counts here."""
+        """Replace the database with that of a new cluster in which this server is the only member.
+
+        The old database is kept, unless the daemon crashes at that moment. The new one has all records that matter
+        here.
+        """
         node = self._node
         contents = await trio.to_thread.run_sync(recovery.read, node.directory / "raft")
         contents = replace(contents, identity=msgspec.structs.replace(contents.identity, cluster=new_cluster()))

@@ -1,4 +1,4 @@
-"""The documents of a new store: one member, which votes, and the default profile."""
+"""Initial records of a new database: one voting member and the default profile."""
 
 import uuid
 from collections.abc import Mapping
@@ -14,11 +14,11 @@ from lxdnode.raft.state import State
 from lxdnode.raft.transaction import Transaction
 
 FIRST = 1
-"""The number of the member that makes a store."""
+"""Member ID of the server that creates a new database."""
 
 
 def first_transaction(own: KeyPair, addresses: Mapping[str, str]) -> Transaction:
-    """What a new store begins with. `addresses` are settings that its server had before."""
+    """Return the first transaction of a new database. `addresses` holds the server's address settings to carry over."""
     draft = Draft(State())
     member_rules.first_member(
         draft, Member(number=FIRST, voter=True, fingerprint=own.fingerprint, certificate=own.certificate, proves_of=0)
@@ -29,5 +29,5 @@ def first_transaction(own: KeyPair, addresses: Mapping[str, str]) -> Transaction
 
 
 def new_cluster() -> str:
-    """The id of a new cluster, which journals, snapshots and streams carry for ever."""
+    """Generate the ID of a new cluster. It is permanent, and identifies the cluster's Raft logs, snapshots and streams."""
     return str(uuid.uuid4())

@@ -1,6 +1,7 @@
-"""What a volume was that no document knows any more: a store that this member had before says it, or its files do.
+"""Recover the configuration of an orphaned volume, from a previous database of this member or from its files.
 
-Owns where either is found, and the words that say so; refuses to write anything (`unknown.py` does)."""
+This module only reads.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -33,13 +34,19 @@ from lxdnode.raft import recovery
 from lxdnode.raft.framing import Damaged
 
 logger = structlog.get_logger(__name__)
-_GUESSED = "guessed by its files, {}: look at it before it starts"
+_GUESSED = "inferred from its files, {}: review it before starting it"
 
 
 @dataclass(frozen=True)
 class Former:
-    """What a volume was, and how that is known. `id`: that of the container. `volume`: the name of the custom volume
-    of a snapshot."""
+    """The recovered metadata of an orphaned volume.
+
+    Attributes:
+        was: The container, custom volume or volume snapshot that it was.
+        source: Description of where the metadata came from.
+        id: ID of the container.
+        volume: For a volume snapshot, the name of its custom volume.
+    """
 
     was: Saved | Custom | VolumeSnapshot
     source: str
@@ -49,8 +56,13 @@ class Former:
 
 @dataclass(frozen=True)
 class Store:
-    """A store of before; `member`: the number of this server in it. One that `is_old` was older than its host. It
-    says nothing of ephemeral containers, or those with rights on the host: their files may be another one's by now."""
+    """A previous database that was kept in the state directory.
+
+    Attributes:
+        member: This server's member ID in that database.
+        is_old: The database was older than the host's state. It is then not used for ephemeral containers or those with
+            host privileges, because their files may belong to a different container by now.
+    """
 
     name: str
     view: View
@@ -58,7 +70,7 @@ class Store:
     is_old: bool
 
     def find(self, pool: str, volume: Volume) -> Former | None:
-        """What it says of a volume of this server."""
+        """Return this database's metadata for a volume on this server, or None."""
         try:
             if volume.kind is Kind.CUSTOM:
                 there = volume_rules.all_volumes(self.view, self.view.named(POOLS, pool)[0])
@@ -71,7 +83,7 @@ class Store:
             return None
 
     def _has(self, pool: str, member: int) -> bool:
-        """Whether this server sees what a member had in a pool."""
+        """Return whether this server can access the volumes that a member had in a pool."""
         return member == self.member or find_driver(self.view.named(POOLS, pool)[1].driver).is_shared
 
     def _find_snapshot(self, pool: str, id: str) -> Former | None:
@@ -94,26 +106,34 @@ class Store:
 
 
 def stores(directory: Path) -> Iterator[Store]:
-    """Those that are kept in a state directory, the newest first. Blocks: each is read and verified."""
+    """Yield the previous databases in a state directory, newest first. This blocks while each is read and verified."""
     kept = [path for _number, path in sorted(kept_stores(directory).items(), reverse=True)]
-    is_old = any((path / OLD).exists() for path in kept)  # Older versions have not numbered them in order.
+    is_old = any((path / OLD).exists() for path in kept)  # Earlier versions did not number them in order.
     for path in kept:
         try:
             contents = recovery.read(path)
         except (OSError, Damaged) as error:
-            logger.warning("a store of before cannot be read", directory=str(path), error=str(error))
+            logger.warning("failed to read a previous database", directory=str(path), error=str(error))
         else:
             yield Store(path.name, View(contents.state), contents.identity.member, is_old)
 
 
 def recall(pool: str, volume: Volume, path: Path, known: Sequence[Store], host: Range | None) -> Former:
-    """What a volume was, by the first store that knows it, else by its files below `path`. DriverError when these are
-    none of a container. Blocks."""
+    """Recover an orphaned volume's metadata from the first database that has it, or else from its files at `path`.
+
+    This call blocks.
+
+    Raises:
+        DriverError: A container volume has no valid rootfs, or no database knows a volume snapshot.
+    """
     for store in known:
         if found := store.find(pool, volume):
             return _with_owners_found(found, path, host) if store.is_old else found
     if volume.kind is Kind.CUSTOM_SNAPSHOT:
-        raise DriverError("no store of before says of which volume it is a snapshot: save what you need, and forget it")
+        raise DriverError(
+            "no previous database records which volume this snapshot belongs to: save any data you need, then "
+            "delete it with lxd-node forget"
+        )
     if volume.kind is Kind.CUSTOM:
         shifted = _map_on_disk(path, host)
         config = dict.fromkeys(MAPS, shifted) if idmap.decode(shifted) else {}
@@ -121,13 +141,14 @@ def recall(pool: str, volume: Volume, path: Path, known: Sequence[Store], host: 
         custom = Custom(name=name, member=0, config=config, prefix=volume.name.removesuffix(name))
         return Former(custom, "without configuration")
     guessed = _guess(volume.name, path, host)
-    if any(store.is_old for store in known):  # The profile default may be old too, with rights that it has lost.
+    # The default profile may be stale too, with privileges that were since removed.
+    if any(store.is_old for store in known):
         return Former(msgspec.structs.replace(guessed, profiles=[]), _GUESSED.format("without profiles"))
     return Former(guessed, _GUESSED.format("with the profile default"))
 
 
 def _with_owners_found(former: Former, path: Path, host: Range | None) -> Former:
-    """With the id map that the files have: by an older one they would be shifted twice."""
+    """Return recovered metadata with the ID map that the files actually have. A stale map would shift them twice."""
     was = former.was
     if isinstance(was, Saved):
         key = "volatile.last_state.idmap"
@@ -138,7 +159,7 @@ def _with_owners_found(former: Former, path: Path, host: Range | None) -> Former
 
 
 def _guess(name: str, volume: Path, host: Range | None) -> Saved:
-    """A container by its image's metadata and the owner of its files."""
+    """Infer a container's configuration from its image metadata and the ownership of its files."""
     rootfs = root_of(volume)
     architecture, properties = host_architectures()[0], dict[str, str]()
     try:
@@ -146,7 +167,7 @@ def _guess(name: str, volume: Path, host: Range | None) -> Saved:
         properties = {f"image.{key}": value for key, value in told.properties.items() if key}
         architecture = canonical(told.architecture)
     except (DriverError, ValueError) as error:
-        logger.info("an image's metadata say nothing", volume=str(volume), error=str(error))
+        logger.info("failed to read image metadata of orphaned volume", volume=str(volume), error=str(error))
     return Saved(
         name=name,
         architecture=architecture,
@@ -157,12 +178,15 @@ def _guess(name: str, volume: Path, host: Range | None) -> Saved:
 
 
 def _map_on_disk(root: Path, host: Range | None, recorded: str = "") -> str:
-    """Where files are shifted, their directory has one of the ids that this host gives to containers. That of a volume
-    is often a user's: the `recorded` map stays if it has such a user."""
+    """Infer the on-disk ID map from the owner of a volume's root directory.
+
+    Shifted files have an owner in the host's container ID range. A custom volume is often owned by a regular user, so
+    the `recorded` map is kept if it contains that owner.
+    """
     owner, known = root.stat().st_uid, idmap.decode(recorded)
     if idmap.holds(known, owner):
         user = idmap.to_container(known, owner, owner)[0]
-        if user == 0 or user % SMALLEST_RANGE:  # At the other multiples the ids of isolated containers begin.
+        if user == 0 or user % SMALLEST_RANGE:  # Other multiples are the first IDs of isolated containers.
             return recorded
     if host is None or owner < host.base:
         return idmap.encode(())

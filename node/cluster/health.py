@@ -1,8 +1,8 @@
-"""What is wrong with members, told by the one that leads: one is offline, or its clock is wrong. Of a full disk each
-tells itself.
+"""Log warnings about offline members, clock skew and a full disk.
 
-Owns the bound for clocks, and that each change is told once; refuses to act upon it. Raft measures, and nothing in the
-cluster is decided by a clock of the wall."""
+The leader reports offline members and clock skew, and each member reports its own disk. Each change is logged once. No
+cluster decision depends on the wall clock.
+"""
 
 from collections.abc import Mapping
 
@@ -16,14 +16,16 @@ from lxdnode.raft.log import Log
 
 logger = structlog.get_logger(__name__)
 LIMIT = 1.0
-"""Seconds that two clocks may differ: certificates, expiry and what people read of times go by them."""
+"""Maximum tolerated clock skew in seconds. Certificates, expiry times and displayed timestamps depend on the clock."""
 LOOK = 1.0
-"""Seconds between two looks: neither silence nor a clock that goes wrong makes an event."""
+"""Seconds between checks. Neither missed heartbeats nor clock drift produce an event."""
 
 
 async def watch_presence(node: Node, own: Log) -> None:
-    """Says when a member goes offline and when it is back, until cancelled. A new leader says once more who is
-    offline: its log is another one."""
+    """On the leader, log when members go offline and come back, until cancelled.
+
+    A new leader reports offline members again, because it writes to a different log file.
+    """
     known: set[int] = set()
     while True:
         await own.leading()
@@ -38,18 +40,20 @@ async def watch_presence(node: Node, own: Log) -> None:
 
 
 async def watch_room(own: Log) -> None:
-    """Warns once each time that this member's own store finds no room, until cancelled."""
+    """Log a warning each time the disk that holds this member's database becomes full, until cancelled."""
     was_full = False
     while True:
         await trio.sleep(LOOK)
         is_full = own.status().disk_full
         if is_full and not was_full:
-            logger.warning("the disk has no room for the store: make some below the state directory")
+            logger.warning(
+                "no space left for the cluster database: free some space on the file system of the state directory"
+            )
         was_full = is_full
 
 
 async def watch_clocks(own: Log) -> None:
-    """Warns once each time that a clock goes wrong, until cancelled."""
+    """On the leader, log a warning each time a member's clock skew exceeds the limit, until cancelled."""
     known: set[int] = set()
     while True:
         await own.leading()
@@ -62,6 +66,6 @@ async def watch_clocks(own: Log) -> None:
 
 
 def wrong_clocks(skews: Mapping[int, float]) -> dict[int, str]:
-    """The members whose clocks differ too much from the leader's, with how far, in words."""
+    """Return a description of the skew, by member ID, for each clock that differs too much from the leader's."""
     beyond = {number: skew for number, skew in skews.items() if abs(skew) > LIMIT}
     return {number: f"{abs(skew):.1f} s {'ahead of' if skew > 0 else 'behind'}" for number, skew in beyond.items()}

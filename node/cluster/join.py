@@ -1,7 +1,7 @@
-"""Joining a cluster: this server's side (node/DESIGN.md, "Joining and leaving").
+"""The joining server's side of a cluster join, with rollback of each step.
 
-Owns the order of the steps and the way back from each; the cluster's side is `accept.py`. Until the end the old store
-is kept, so that a join that fails leaves the server as it was."""
+The old database is kept until the join completes, so a failed join leaves the server unchanged.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -36,13 +36,13 @@ from lxdnode.raft.transaction import LEVEL
 logger = structlog.get_logger(__name__)
 
 CATCH_UP = 120.0
-"""Seconds in which a joining server must have received the log."""
+"""Seconds within which a joining server must receive the Raft log."""
 _AUTHOR = "join"
 
 
 @dataclass(frozen=True)
 class JoinRequest:
-    """A request to join, as PUT /1.0/cluster has it. `member_config`: (entity, name, key, value)."""
+    """A request to join a cluster, from `PUT /1.0/cluster`. `member_config` holds (entity, name, key, value) tuples."""
 
     name: str
     address: str
@@ -53,8 +53,11 @@ class JoinRequest:
 
 
 class Join:
-    """One join of this server, which keeps its settings `addresses`. `number_of` tells who dials in while the documents
-    are still on their way."""
+    """One attempt by this server to join a cluster.
+
+    Args:
+        addresses: The server's address settings, which it keeps in the cluster.
+    """
 
     def __init__(
         self,
@@ -76,34 +79,34 @@ class Join:
         self._session: Session | None = None
 
     async def run(self) -> None:
-        """Joins, or leaves everything as it was and raises what went wrong."""
+        """Join the cluster. On failure, roll everything back and re-raise the error."""
         node = self._node
         self._nouns.check_empty(node.store.view(), node.member)
         accepted = self._accepted = await self._ask()
         pair = KeyPair(accepted.certificate, accepted.private_key)
         async with Undo() as undo:
-            undo.add("be the server of before", self._take_back, node.log, node.member, node.shown)
+            undo.add("restore the standalone server", self._take_back, node.log, node.member, node.shown)
             undo.add("remove the pools and networks of the join", self._remove_parts, node.log)
-            undo.add("tell the cluster", self._drop)
+            undo.add("abort the join on the cluster", self._drop)
             self._endpoints.show(pair)
             self._session = await self._sessions.learn(accepted.cluster, accepted.epoch, accepted.number, self._dial)
             await self._catch_up(self._session.log)
-            self._nouns.check_empty(node.store.view(), node.member)  # Something may have been made meanwhile.
+            self._nouns.check_empty(node.store.view(), node.member)  # Something may have been created in the meantime.
             await self._become_member(pair, undo)
         self._sessions.forget()
 
     def number_of(self, fingerprint: str) -> int:
-        """The number of the member that owns a key; 0 for any other."""
+        """Return the ID of the member with this key fingerprint, or 0. This works before the database has arrived."""
         known = self._accepted.members if self._accepted else []
         return next((one.number for one in known if fingerprint in one.keys), 0)
 
     async def serve_raft(self, stream: trio.abc.Stream, number: int, key: str) -> None:
-        """Takes a stream of a member of the cluster, once the log that it feeds exists."""
+        """Serve an incoming Raft connection from a cluster member, if the new Raft node has been created."""
         if self._session is not None:
             await self._session.log.serve(Keyed(stream, lambda: key not in self._reach(number)[1]), number)
 
     async def _ask(self) -> Accepted:
-        """Asks the cluster to let this server in: it has a number there afterwards."""
+        """Ask the cluster to accept this server, which assigns its member ID."""
         wanted = self._wanted
         joiner = Joiner(
             proves=True,
@@ -136,8 +139,10 @@ class Join:
         return await dial_raft(self._node.directory, partial(self._reach, number))
 
     def _reach(self, number: int) -> tuple[str, set[str]]:
-        """Address and keys of a member, by what its documents say, or before they came as far as this join by what the
-        cluster said."""
+        """Return a member's address and accepted fingerprints.
+
+        They come from the join response until the received database includes this join.
+        """
         assert self._accepted is not None
         accepted = self._accepted
         view = View(self._session.log.state if self._session else State())
@@ -154,8 +159,11 @@ class Join:
             )
 
     async def _become_member(self, pair: KeyPair, undo: Undo) -> None:
-        """Makes the received log the store, makes this member's pools and networks, and says that it has joined. The
-        outcome of that is waited for: the cluster would count on a member that has thrown its log away."""
+        """Switch to the received database, create the pools and networks, and commit the join.
+
+        The outcome of the commit is always awaited. Otherwise the cluster could count on a member that has discarded
+        its log.
+        """
         node, accepted = self._node, self._accepted
         assert self._session is not None and accepted is not None
         keypair.save(node.directory, "cluster", pair)
@@ -166,25 +174,25 @@ class Join:
 
         def joined(draft: Draft) -> None:
             set_phase(draft, accepted.number, "member")
-            # A cluster of an older version has not taken them with the request to join.
+            # An older cluster ignores the addresses in the join request.
             change(draft, accepted.number, self._addresses, "", replace=False)
 
         await node.store.transact(joined, author=_AUTHOR, request="PUT /1.0/cluster", undo=undo, joins=True)
 
     async def _drop(self) -> None:
-        """Has the cluster forget the join. Who cannot be told forgets by itself after a minute."""
+        """Ask the cluster to discard this failed join. If that fails, the cluster discards it after a minute."""
         assert self._accepted is not None
         try:
             await self._request("/internal/cluster/drop", {"number": self._accepted.number})
         except NodeError as error:
-            logger.warning("the cluster was not told that the join failed", error=str(error))
+            logger.warning("failed to notify the cluster that the join failed", error=str(error))
 
     async def _remove_parts(self, before: Log) -> None:
         if self._node.log is not before:
             await self._nouns.remove_settled(self._node.store.view(), self._node.member, before)
 
     async def _take_back(self, log: Log, member: int, shown: KeyPair) -> None:
-        """Leaves no trace on this server."""
+        """Roll back a failed join on this server, restoring its previous database and certificate."""
         node = self._node
         if node.store.log is not log:
             node.become(await self._sessions.revert(), member)
@@ -200,10 +208,11 @@ def _definitions(found: Mapping[str, tuple[str, Mapping[str, str]]]) -> list[Def
 
 
 def _accept_words(words: str) -> str:
-    """LXD's two prefixes: a wrong password fails before the request to add the node."""
+    """Prefix a join error as LXD does. A wrong password fails in LXD's trust setup, before the request to add the node."""
     if words == "not authorized":
         return (
-            "Failed to setup cluster trust: Failed to add client cert to cluster: not authorized. The trust password "
-            "is not the cluster's: another one is set on a member by lxc config set core.trust_password"
+            "Failed to setup cluster trust: Failed to add client cert to cluster: not authorized. The trust "
+            "password does not match the cluster's. To set a new one, run lxc config set core.trust_password "
+            "on a member"
         )
     return f"failed to request to add node: {words}"

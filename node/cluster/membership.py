@@ -1,6 +1,4 @@
-"""The cluster as a member sees and changes it: bootstrap, join, and who may link to its log.
-
-Owns the steps of each; the rules are in `members/rules.py`, the two sides of a join in `join.py` and `accept.py`."""
+"""Cluster membership operations: bootstrap, join, resynchronization, and authentication of Raft connections."""
 
 import ssl
 from collections.abc import Callable, Iterator
@@ -47,7 +45,7 @@ _CLUSTERED = "the node is already part of a cluster"
 
 
 class Membership:
-    """What this member knows of and does with its cluster."""
+    """Entry point for this member's cluster membership operations."""
 
     def __init__(
         self, node: Node, sessions: Sessions, configuration: Configuration, endpoints: Endpoints, nouns: Nouns
@@ -60,10 +58,10 @@ class Membership:
         self.removals = Removals(node, nouns)
         self._join: Join | None = None
 
-    # Looking
+    # Queries
 
     def member_keys(self, view: View) -> Iterator[tuple[str, str, str]]:
-        """(entity, name, key) of each key that a joining member must give a value for (spec/clustering.md 2)."""
+        """Yield (entity, name, key) for each member-specific key in the `member_config` of a joining server."""
         for name, key in self._nouns.storage.member_keys(view):
             yield "storage-pool", name, key
         for name, key in self._nouns.networks.member_keys(view):
@@ -72,8 +70,11 @@ class Membership:
     # Bootstrap
 
     def bootstrap(self, name: str, author: str) -> Operation:
-        """Makes this server the first member of a cluster. Its certificate becomes the cluster's, so that clients go
-        on, and it takes another one for itself."""
+        """Start an operation that makes this server the first member of a new cluster.
+
+        Its certificate becomes the cluster certificate, so existing clients keep working, and it generates a new one
+        for itself.
+        """
 
         async def run(_operation: Operation) -> None:
             node = self._node
@@ -81,7 +82,7 @@ class Membership:
                 if rules.is_clustered(node.store.view()):
                     raise NodeError("inconsistent state: found leftover cluster certificate")
                 address = advertised(node.settings.all())
-                # It stays when this fails. The next start removes it from a server that is in no cluster.
+                # This file stays after a failure. The next start removes it if the server is not clustered.
                 keypair.save(node.directory, "cluster", node.own)
                 await node.store.transact(
                     lambda draft: rules.bootstrap(draft, node.member, name, address, node.own.certificate),
@@ -98,8 +99,11 @@ class Membership:
     # Joining: the cluster's side
 
     async def accept(self, joiner: Joiner, certificate: bytes, check: Callable[[View], None]) -> Accepted:
-        """Lets a server in: one transaction with its document and its parts of pools and networks. `check` may
-        refuse it."""
+        """Accept a joining server, adding its member record and its pool and network state in one transaction.
+
+        Args:
+            check: Runs in the transaction, and raises to reject the server.
+        """
         node = self._node
         check_entities(joiner)
         check_authority(joiner, node.authority)
@@ -150,19 +154,25 @@ class Membership:
         check_same("storage pool", self._nouns.storage.definitions(draft), pools)
         check_same("network", self._nouns.networks.definitions(draft), networks)
 
-    # A member that lost its store
+    # Resynchronizing a member that lost its database
 
     async def refetch(self, number: int, life: str | None) -> Refetching | str:
-        """Records that a member lost its store in that `Member.life`; it may begin anew from what is answered on.
+        """Record that a member has lost its database, and return the parameters with which it resynchronizes.
 
-        For another life nothing is changed, and the answer is the present one. Older versions name none."""
+        Args:
+            life: The member's fencing token, `Member.life`. Older versions send none. If it is outdated, nothing
+                changes and the current token is returned instead.
+        """
         node = self._node
         try:
             await node.store.transact(
-                lambda draft: rules.forget_vote(draft, number, life), author=f"member:{number}", request="store lost"
+                lambda draft: rules.forget_vote(draft, number, life),
+                author=f"member:{number}",
+                request="record lost database",
             )
-        except NotFound as error:  # It would give up for good, and may have joined again under another number.
-            raise Unavailable(f"{error}; ask again") from error
+        # NotFound would make it give up permanently, but it may have rejoined under another ID.
+        except NotFound as error:
+            raise Unavailable(f"{error}; try again") from error
         except rules.OtherLife as present:
             return str(present)
         identity = msgspec.structs.replace(node.log.identity, member=number)
@@ -172,7 +182,11 @@ class Membership:
     # Joining: this server's side
 
     async def join(self, wanted: JoinRequest, author: str) -> Operation:
-        """Checks a request to join and starts it. Invalid with LXD's words (spec/clustering.md 3.2)."""
+        """Validate a join request and start the join operation.
+
+        Raises:
+            Invalid: The request is invalid. Messages match LXD's.
+        """
         node = self._node
         if not wanted.cluster_certificate:
             raise Invalid("No target cluster node certificate provided")
@@ -185,7 +199,8 @@ class Membership:
             self._join = join
             try:
                 async with node.locks.hold("cluster", "join"):
-                    if rules.is_clustered(node.store.view()):  # It may have founded one while this waited.
+                    # It may have bootstrapped one while this waited for the lock.
+                    if rules.is_clustered(node.store.view()):
                         raise NodeError(_CLUSTERED)
                     await join.run()
             finally:
@@ -196,8 +211,10 @@ class Membership:
         )
 
     async def _own_addresses(self, wanted: str, author: str) -> dict[str, str]:
-        """The settings that say where this server is reached when it joins. A wanted address becomes one of them and is
-        opened: that for clients when there is none, else that for members."""
+        """Return this server's address settings for a join, first listening on the requested address if it is new.
+
+        The requested address becomes `core.https_address` if that is unset, and `cluster.https_address` otherwise.
+        """
         node = self._node
         config = node.settings.all()
         current, own, address = config.get(ADDRESS, ""), config.get(CLUSTER_ADDRESS, ""), with_port(wanted)
@@ -214,12 +231,12 @@ class Membership:
     # Raft
 
     async def serve_raft(self, stream: trio.abc.Stream, peer: Peer) -> None:
-        """Takes a stream of a member for the log; of anybody else it is closed."""
+        """Serve an incoming Raft connection if the peer is a cluster member, and reject it otherwise."""
         try:
             await self._serve_raft(stream, peer)
         except BROKEN as error:
-            # Who dialled may be gone, or be a member of another epoch; it tries again if it likes.
-            logger.info("a member's stream ended", address=peer.address, error=str(error))
+            # The peer may have exited or be in another epoch. It is up to the peer to reconnect.
+            logger.info("incoming Raft connection closed", address=peer.address, error=str(error))
 
     async def _serve_raft(self, stream: trio.abc.Stream, peer: Peer) -> None:
         join = self._join
@@ -236,8 +253,10 @@ class Membership:
             await serve(number)
         elif peer.fingerprint and (number := trust.newcomer_of(peer.fingerprint)):
             disowned = partial(trust.until_disowned, peer.fingerprint, number)
-            await unless(partial(serve, number), disowned)  # It may be a former one, too.
+            await unless(partial(serve, number), disowned)  # It may also turn out to be a former member.
         elif peer.fingerprint and (number := trust.former_member_of(peer.fingerprint)):
             await self._node.log.dismiss(stream, number)
         else:
-            logger.info("a stream of no member was refused", address=peer.address, fingerprint=peer.fingerprint)
+            logger.info(
+                "rejected Raft connection from a non-member", address=peer.address, fingerprint=peer.fingerprint
+            )

@@ -1,4 +1,4 @@
-"""The kinds of objects that a cluster has, as members that come and go concern them."""
+"""Per-resource hooks that run when cluster membership changes."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -19,18 +19,18 @@ from lxdnode.raft.log import Log
 
 
 class Noun(Protocol):
-    """What each kind does when a member leaves."""
+    """The hooks that each resource type provides for the removal of a member."""
 
     def check_removable(self, view: View, number: int) -> None:
-        """NodeError with LXD's words when something would be lost with a member."""
+        """Raise NodeError if removing a member would lose data."""
 
     def remove_member(self, draft: Draft, number: int) -> None:
-        """Drops what the documents say of a member."""
+        """Delete the records that belong to a removed member."""
 
 
 @dataclass(frozen=True)
 class Nouns:
-    """All of them, in the order in which a removal asks."""
+    """The managers of all resource types, in the order in which a member removal calls them."""
 
     containers: Containers
     images: Images
@@ -41,8 +41,12 @@ class Nouns:
         return iter((self.containers, self.images, self.storage, self.networks))
 
     def remove_others(self, draft: Draft, own: int, *, is_old: bool) -> None:
-        """Drops all other members and what the documents say of them, as if they were removed by force. Nobody is
-        left then who could tell this one what its documents lack, if they are older than its host (`is_old`)."""
+        """Forcibly remove all members other than `own`, along with their records.
+
+        Args:
+            is_old: The database is older than this host's state, and no member will be left to update it. This member's
+                container and volume records are then deleted too.
+        """
         for _id, member in list(draft.all(MEMBERS)):
             if member.number != own and member.phase != "removed":
                 rules.remove(draft, member)
@@ -50,12 +54,13 @@ class Nouns:
                     noun.remove_member(draft, member.number)
         if is_old:
             unfinished.drop(draft, own)
-            # The files of a name may be another object's by now, or have other owners. They can be adopted.
+            # The files under a name may belong to another object by now, or have been shifted. They can be adopted
+            # later.
             self.containers.remove_member(draft, own)
             self.storage.forget_volumes(draft, own)
 
     def check_empty(self, view: View, own: int) -> None:
-        """Invalid for a server that has what would be lost with its documents, when it joins."""
+        """Raise Invalid if a joining server has containers, images or custom volumes, whose records would be lost."""
         found = {
             "containers": [record.name for _id, record in view.all(CONTAINERS)],
             "images": self.images.fingerprints(view),
@@ -65,20 +70,23 @@ class Nouns:
             raise Invalid(f"This server still has {' and '.join(kept)}. Delete them, then join")
 
     async def settle_own(self) -> None:
-        """Makes this member's part of what all members have, as a part of its join."""
+        """Create the cluster's storage pools and networks on this host as part of a join."""
         await self.storage.settle_own()
         await self.networks.settle_own()
 
     async def remove_settled(self, view: View, own: int, before: Log) -> None:
-        """Removes what `settle_own` has made, but no pool of the store `before` the join: drivers take over what bears
-        the mark of their pool. One with volumes stays in any case (`Pools.unmake`)."""
+        """Remove the pools and networks that a failed join created.
+
+        Pools that were in the database `before` the join are kept, because a driver adopts existing storage that is
+        marked as its pool's. A pool with volumes is always kept.
+        """
         former = {(pool.name, _source(pool, before.identity.member)) for _id, pool in View(before.state).all(POOLS)}
         found = {pool.name for _id, pool in view.all(POOLS) if (pool.name, _source(pool, own)) in former}
         await self.storage.remove_own(only_settled=True, kept=found)
         await self.networks.remove_own(only_settled=True)
 
     async def remove_own(self) -> None:
-        """Removes this member's part of everything, when it leaves."""
+        """Remove all storage pools and networks from this host when it leaves the cluster."""
         await self.storage.remove_own()
         await self.networks.remove_own()
 

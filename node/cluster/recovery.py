@@ -1,7 +1,8 @@
-"""Going on when the majority is gone for good, and going back to a backup: a new epoch with this member alone.
+"""Disaster recovery: continue after a permanent loss of quorum, or restore a database backup.
 
-Owns which survivor may do so, and what the documents of the new epoch say; `raft/recovery.py` makes its files. The
-store before is kept beside the new one, so that nothing is lost by a mistake."""
+Both start a new epoch in which this server is the only member. The previous database is kept next to the new one, so a
+mistake loses nothing.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -32,13 +33,17 @@ from lxdnode.raft.recovery import Contents, Position
 from lxdnode.raft.state import State
 
 WATCH = 4.0
-"""Seconds for which the others are asked, again and again: longer than a living majority is without a leader."""
+"""Seconds for which the other members are polled. This is longer than a live majority needs to elect a leader."""
 AGAIN = 0.3
 
 
 class Standing(msgspec.Struct):
-    """How far a survivor's log reaches, who leads a majority as far as it knows (0: nobody), and whether it is being
-    recovered at this moment."""
+    """A surviving member's Raft position, as compared during a recovery.
+
+    Attributes:
+        leader: ID of a leader that has quorum, as far as this member knows, or 0.
+        recovering: A recovery is in progress on this member.
+    """
 
     epoch: int
     term: int
@@ -49,8 +54,14 @@ class Standing(msgspec.Struct):
 
 @dataclass(frozen=True)
 class Renewed:
-    """What the new epoch was made of: all entries up to `index`; of those above `commit` nobody knows whether they were
-    acknowledged. `kept` is where the store before lies, `asked` which survivors were compared."""
+    """The result of a recovery or restore.
+
+    Attributes:
+        index: The new epoch contains all Raft entries up to this index.
+        commit: Entries above this index may or may not have been acknowledged.
+        kept: Path of the previous database.
+        asked: Names of the surviving members that were compared.
+    """
 
     epoch: int
     index: int
@@ -60,7 +71,7 @@ class Renewed:
 
 
 class Recovery:
-    """What `lxd-node cluster recover`, `backup` and `restore` ask of this member."""
+    """Implements `lxd-node cluster recover`, `backup` and `restore` on this member."""
 
     def __init__(self, node: Node, sessions: Sessions, nouns: Nouns) -> None:
         self._node = node
@@ -69,39 +80,58 @@ class Recovery:
         self._recovering = False
 
     def standing(self) -> Standing:
-        """How far this member's log reaches, committed or not, and whether it is led."""
+        """Return this member's last Raft log position, committed or not, and its current leader."""
         position, status = self._node.log.position(), self._node.log.status()
         leader = 0 if status.missing else status.leader or 0
         return Standing(self._node.log.identity.epoch, position.term, position.index, leader, self._recovering)
 
     def refuse(self, fingerprint: str) -> NoReturn:
-        """Tells a stranger, by its key, that the cluster goes on without it (Forbidden), or only that it is not known
-        here (NotFound): it may have joined while this server was away, and then it holds more."""
+        """Reject a recovery query from a server whose key does not belong to a current member.
+
+        Raises:
+            Forbidden: The cluster is continuing without that server.
+            NotFound: The server is merely unknown here. It may have joined while this one was offline, and then has a
+                newer log.
+        """
         if not fingerprint or self._node.trust.former_member_of(fingerprint) or self.standing().leader:
             raise Forbidden
         raise NotFound
 
     def losses(self, backup: bytes | None = None) -> list[str]:
-        """What `recover`, or `restore` with a backup, gives up, in words: containers, custom volumes, and images that
-        only the others have. With documents older than the host, its own too but for images. Blocks. Invalid."""
+        """Describe the containers, custom volumes and images that a recovery, or a restore of `backup`, would lose.
+
+        These are the ones that only other members have. If the database is older than the host's state, this member's
+        containers and volumes are included. This call blocks.
+
+        Raises:
+            Invalid: The backup is damaged.
+        """
         before = Draft(self._node.log.state if backup is None else _read(backup).state)
         self._survive(before, is_backup=backup is not None)
         left = set(_inventory(before))
         return [words for words, member in _inventory(before.peek) if (words, member) not in left]
 
     def held(self, name: str) -> list[str]:
-        """What a removal by force of a member gives up, in the same words. NotFound."""
+        """Describe the containers and custom volumes that forcibly removing a member would lose.
+
+        Raises:
+            NotFound: There is no such member.
+        """
         view = self._node.store.view()
         number = (rules.joining(view, name) or rules.named(view, name)).number
         return [words for words, member in _inventory(view) if member == number]
 
     async def recover(self) -> Renewed:
-        """Makes this survivor writable. Invalid when the cluster lives: a new epoch would be a second one beside it.
-        PreconditionFailed, naming it, when another survivor holds more."""
+        """Recover from a loss of quorum by making this server the cluster's only member.
+
+        Raises:
+            Invalid: The cluster is still alive, so a new epoch would cause a split brain.
+            PreconditionFailed: Another surviving member, which the message names, has a newer log.
+        """
         if not rules.is_clustered(self._node.store.view()):
             raise Invalid("This server is not in a cluster: there is nothing to recover")
         if self._recovering:
-            raise Invalid("This server is being recovered already")
+            raise Invalid("This server is already being recovered")
         self._recovering = True
         try:
             async with self._node.locks.hold("cluster", "recover"):
@@ -120,23 +150,29 @@ class Recovery:
         contents = await trio.to_thread.run_sync(recovery.read, node.directory / "raft")
         session = await self._begin(contents, contents.identity.epoch + 1, self._survive)
         if self._sign_of_life({}) or node.log.position() != contents.position:
-            # Until the new store takes its place, this member votes and acknowledges in the old one.
+            # This member still votes and acknowledges entries in the old epoch until the new database replaces it.
             await self._sessions.discard(session)
-            raise Invalid("The cluster went on while this server's store was read: nothing to recover here")
+            raise Invalid(
+                "The cluster made progress while this server's database was being read: nothing to recover here"
+            )
         renewed = await self._adopt(session, contents, sorted(member.name for member, _ in survivors))
         self._nouns.containers.give_up(view)
         return renewed
 
     async def _ask(self, others: Iterable[int]) -> dict[int, Standing | None]:
-        """What those said last that could be reached at all (None: that this server is no member), until they show that
-        the cluster lives."""
+        """Poll the other members for their Raft positions, stopping early if the cluster turns out to be alive.
+
+        Returns:
+            The last response of each member that was reached. None means that it no longer regards this server as a
+                member.
+        """
         standings: dict[int, Standing | None] = {}
         lives = trio.Event()
 
         async def ask(number: int) -> None:
             while True:
-                # Who is not reached may hold more: the caller is told who was asked. Who does not know this server yet
-                # holds less.
+                # An unreachable member may have a newer log, so the caller is told which were reached. A member that
+                # does not know this server yet has an older log.
                 with suppress(NodeError):
                     answer = await self._node.peers.request(number, "GET", "/internal/cluster/standing")
                     stranger = answer.status == 403
@@ -154,21 +190,21 @@ class Recovery:
         return standings
 
     def _sign_of_life(self, standings: Mapping[int, Standing | None]) -> str:
-        """What shows that the cluster goes on without a new epoch; "" when nothing does."""
+        """Return a message with the evidence that the cluster is alive without a recovery, or "" if there is none."""
         view, own, members = self._node.store.view(), self.standing(), self._node.log.status().members
         known = {**standings, self._node.member: own}
         for number, standing in known.items():
             name = rules.name_of(view, number)
             if standing is None:
-                return f"{name} answers, and this server is no member of its cluster any more"
+                return f"{name} responds, and this server is no longer a member of its cluster"
             if standing.recovering and standing is not own:
-                return f"{name} is being recovered at this moment"
+                return f"{name} is currently being recovered"
             if standing.leader and standing.epoch == own.epoch:
-                return f"The cluster has a majority and {rules.name_of(view, standing.leader)} leads"
+                return f"The cluster has a majority and {rules.name_of(view, standing.leader)} is the leader"
         whole = [number for number, standing in known.items() if standing and standing.epoch == own.epoch]
         voters = [rules.name_of(view, number) for number in sorted(whole) if number in members.voters]
         if len(voters) >= members.quorum:
-            return f"The cluster has a majority, which elects a leader by itself ({', '.join(voters)} answer)"
+            return f"The cluster has a majority, which will elect a leader by itself (responding: {', '.join(voters)})"
         return ""
 
     def _check_best(self, standings: list[tuple[Member, Standing]]) -> None:
@@ -176,17 +212,20 @@ class Recovery:
         for member, other in standings:
             if (other.epoch, Position(other.term, other.index)) > (own.epoch, Position(own.term, own.index)):
                 raise PreconditionFailed(
-                    f"{member.name} ({member.address}) holds more than this member (index {other.index} of term "
-                    f"{other.term} against {own.index} of {own.term}): run lxd-node cluster recover there"
+                    f"{member.name} ({member.address}) has a newer Raft log than this member (index "
+                    f"{other.index} of term {other.term}, against {own.index} of {own.term}): run lxd-node "
+                    "cluster recover there"
                 )
 
     def back_up(self) -> Iterator[bytes]:
-        """All documents as they are now, as one file, in parts."""
+        """Return an online backup of the cluster database, as the chunks of one file."""
         return self._node.log.back_up()
 
     async def restore(self, data: bytes) -> Renewed:
-        """Makes the documents of a backup those of this member, alone. What is on the host and not in the backup stays,
-        and is listed as unknown."""
+        """Restore a database backup, with this server as the only member.
+
+        Volumes on the host that are not in the backup are kept, and are listed as orphaned.
+        """
         async with self._node.locks.hold("cluster", "restore"):
             return await self._restore(data)
 
@@ -196,12 +235,12 @@ class Recovery:
         own = node.log.identity
         if contents.identity.cluster != own.cluster and any(True for _ in node.store.view().all(CONTAINERS)):
             raise Invalid(
-                "The backup is of another cluster, and this server has containers: restore it on an empty one"
+                "The backup is of another cluster, and this server has containers: restore it on an empty server"
             )
         known = rules.find_member(View(contents.state), node.member)
         if known is None or known.phase not in SERVING:
             raise Invalid(
-                f"The backup knows no member with the number of this one ({node.member}): restore it on another"
+                f"The backup has no member with this server's ID ({node.member}): restore it on another server"
             )
         contents = replace(contents, identity=msgspec.structs.replace(contents.identity, member=node.member))
         present = node.store.view() if contents.identity.cluster == own.cluster else View(State())
@@ -210,14 +249,14 @@ class Recovery:
         return await self._adopt(session, contents, [])
 
     async def _begin(self, contents: Contents, epoch: int, rule: Callable[[Draft], None]) -> Session:
-        """Begins the new epoch with what a rule writes, beside this member's store."""
+        """Create the database of a new epoch next to the current one, with `rule` as its first transaction."""
         draft = Draft(contents.state)
         rule(draft)
         change = draft.transaction("recovery", f"epoch {epoch}", self._node.member)
         return await self._sessions.begin(lambda target: recovery.renew(target, contents, epoch, change))
 
     async def _adopt(self, session: Session, contents: Contents, asked: list[str]) -> Renewed:
-        """Makes the new epoch this member's store."""
+        """Switch this member to the database of the new epoch, and keep the previous one."""
         node, epoch = self._node, session.log.identity.epoch
         self._nouns.containers.keep_unknown(View(session.log.state))
         if node.bookmark.is_ahead:
@@ -225,22 +264,23 @@ class Recovery:
         await self._sessions.adopt(session)
         node.become(session.log, node.member)
         self._sessions.follow()
-        kept = self._sessions.keep(epoch)  # Last: the member works also when this fails.
+        kept = self._sessions.keep(epoch)  # Do this last: the member works even if it fails.
         return Renewed(epoch, contents.position.index, contents.commit, str(kept), asked)
 
     def _survive(self, draft: Draft, *, is_backup: bool = False) -> None:
-        """This member is the only one. Who restores a backup wants its documents, however old."""
+        """Make this server the only member. A restored backup keeps this member's records, however old they are."""
         own = rules.find_member(draft, self._node.member)
-        assert own is not None, "a store knows whose it is"
+        assert own is not None, "a database contains its own member"
         self._nouns.remove_others(draft, own.number, is_old=self._node.bookmark.is_ahead and not is_backup)
         draft.put(MEMBERS, str(own.number), msgspec.structs.replace(own, phase="member", voter=True))
 
     def _go_back(self, draft: Draft, present: View) -> None:
-        """Makes the documents of a backup fit this server as it is now. It may have lost its keys with its store, and a
-        backup has that of the cluster only once it was replaced.
+        """Adapt the records of a backup to this server's current state.
 
-        The other members of the `present` are written as removed ones. Nobody would tell those whom the backup does not
-        know of the new epoch, and a majority of them would go on beside it."""
+        The server may have lost its keys with its database, and a backup contains the cluster key only if that was ever
+        replaced. The other members in the `present` database are recorded as removed. Otherwise those that the backup
+        does not know would never learn of the new epoch, and a majority of them would continue separately.
+        """
         node = self._node
         self._survive(draft, is_backup=True)
         for id, other in present.all(MEMBERS):
@@ -249,14 +289,16 @@ class Recovery:
         unfinished.drop(draft, node.member)
         rules.take_key(draft, node.member, node.own)
         if rules.is_clustered(draft) and (rules.shown_pair(draft) is None or rules.is_clustered(present)):
-            rules.show(draft, node.shown)  # A server that was removed since has the key of then.
+            rules.show(draft, node.shown)  # A server that has since been removed still has the old key.
         if rules.find_member(present, node.member):
             _keep_common_trust(draft, present)
 
 
 def _keep_common_trust(draft: Draft, present: View) -> None:
-    """Leaves only those ways in that the backup and the present both have. Who was distrusted since stays so, and who
-    has let himself in since is out."""
+    """Keep only the client credentials that are valid in both the backup and the current database.
+
+    Clients that were revoked since the backup stay revoked, and those added since lose access.
+    """
     for fingerprint, _certificate in list(draft.all(CERTIFICATES)):
         if present.get(CERTIFICATES, fingerprint) is None:
             draft.delete(CERTIFICATES, fingerprint)
@@ -268,7 +310,7 @@ def _keep_common_trust(draft: Draft, present: View) -> None:
 
 
 def _read(backup: bytes) -> Contents:
-    """What a backup holds. Invalid."""
+    """Parse a database backup, or raise Invalid if it is damaged."""
     try:
         return recovery.read_backup(backup)
     except Damaged as error:
@@ -276,7 +318,7 @@ def _read(backup: bytes) -> Contents:
 
 
 def _inventory(view: View) -> Iterator[tuple[str, int | None]]:
-    """What has data outside of the documents, in words, and the member that has them if it is one alone."""
+    """Yield (description, member ID) for each object with data outside the database. The ID is None for images."""
     for _, container in view.all(CONTAINERS):
         yield f"container {container.name} of {rules.name_of(view, container.member)}", container.member
     for pool_id, pool in view.all(POOLS):

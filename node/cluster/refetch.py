@@ -1,7 +1,8 @@
-"""A store that is lost or damaged: this member fetches its state from the others before it does anything else.
+"""Resynchronize a lost or damaged database from the other cluster members, before the daemon does anything else.
 
-Owns the steps of this side and the note that tells whom to ask; why they are safe stands in raft/DESIGN.md ("A member
-that lost its log"). A server that stands alone refuses to start: nobody else has what it lost."""
+A local state file lists the members to ask. raft/DESIGN.md explains why the procedure is safe. A standalone server
+refuses to start instead, because no other server has its data.
+"""
 
 from functools import partial
 from math import inf
@@ -32,30 +33,38 @@ logger = structlog.get_logger(__name__)
 
 KIND, NAME = "cluster", "members"
 AGAIN = 1.0
-"""Seconds between two rounds of asking everybody: who is away makes no event."""
+"""Seconds between rounds of requests to all members. There is no event when an offline member returns."""
 ASK_LIMIT = 15.0
 _LARGEST = 256 << 10
-"""Bytes of an answer: a thousand members fit. While that of a liar is decoded, the time of the others runs out."""
+"""Maximum response size in bytes, enough for 1000 members. Decoding a huge malicious response would time out the
+others.
+"""
 WRITE_AGAIN = 10.0
-"""Seconds until a note that the disk did not take is written again."""
+"""Seconds between attempts to write the member list after a disk error."""
 KEPT = "raft.damaged"
-"""Where the damaged store stays, for whoever wants to look at it."""
-_DISPUTED = "the members contradict each other: cut off any server that was removed, and start this one again"
+"""Name of the directory in which the damaged database is kept for inspection."""
+_DISPUTED = "the members contradict each other: disconnect any server that was removed, and restart this one"
 
 
 class Place(msgspec.Struct, frozen=True):
-    """The note: which member of which cluster this server is, and who the members are.
+    """Local state file with this server's cluster identity and the list of all members, including itself.
 
-    It is one of them. The first release leaves it out, and so writes the note anew after a downgrade: what it would
-    keep says of its members that they show keys of their own."""
+    The first release omits the server itself, and therefore rewrites the file after a downgrade. That matters because
+    the old file would say that the members present their own keys.
+    """
 
     identity: Identity
     members: list[Neighbour]
 
 
 class Refetching(msgspec.Struct, frozen=True):
-    """The answer of a member that had the loss recorded: from which term and index on a new log may begin, and who the
-    members are there. The first release does not say who."""
+    """Response of a member that has recorded another member's database loss.
+
+    Attributes:
+        term: Raft term at which the new log may begin.
+        index: Raft index at which the new log may begin.
+        members: The other members at that point. The first release does not send them.
+    """
 
     identity: Identity
     term: int
@@ -64,14 +73,14 @@ class Refetching(msgspec.Struct, frozen=True):
 
 
 async def keep_note(notes: Notes, own: Log) -> None:
-    """Writes down who the members are whenever that changes, until cancelled."""
+    """Save the member list to a local state file whenever it changes, until cancelled."""
     async with own.watch(MEMBERS.name) as changes:
         while True:
             pause = inf
             try:
                 _write_note(notes, own)
-            except OSError as error:  # A disk that is full must not end the daemon.
-                logger.warning("who the members are is not noted yet", error=str(error))
+            except OSError as error:  # A full disk must not crash the daemon.
+                logger.warning("failed to save the list of cluster members, will retry", error=str(error))
                 pause = WRITE_AGAIN
             with trio.move_on_after(pause):
                 await anext(changes)
@@ -88,24 +97,24 @@ def _write_note(notes: Notes, own: Log) -> None:
 
 
 def place_of(notes: Notes) -> Place | None:
-    """What is noted, with the other members alone, or None for a server that has no others."""
+    """Return the saved identity and the list of other members, or None if this server has no other members."""
     place = notes.get(KIND, NAME, Place)
     others = [one for one in place.members if one.number != place.identity.member] if place else []
     return replace(place, members=others) if place and others else None
 
 
 class Removed(Exception):
-    """The others go on without this server, and nobody has what it lost."""
+    """This server was removed from its cluster, so its lost database cannot be resynchronized."""
 
 
 class Refetch:
-    """One member on its way back into its cluster."""
+    """Rebuilds this member's lost database from the other cluster members."""
 
     def __init__(self, directory: Path, place: Place, sessions: Sessions) -> None:
         self._directory = directory
         self._place = place
         self._sessions = sessions
-        self._answers: dict[int, Refetching | None] = {}  # None: that this server was removed
+        self._answers: dict[int, Refetching | None] = {}  # None means "this server was removed"
         self._said: dict[int, str] = {}
         self._start: Refetching
         self._session: Session | None = None
@@ -113,17 +122,22 @@ class Refetch:
         self._shown = pair.certificate if pair else ""
 
     async def run(self, why: Exception) -> Log:
-        """The log of this member, which holds all that was committed when it began. Waits for the others as long as
-        that takes, and says so. Removed: the next start asks nobody any more."""
-        logger.error("the store is damaged: fetching it from the other members", reason=str(why))
+        """Resynchronize, and return a Raft node that has everything committed before the resynchronization began.
+
+        This waits indefinitely for the other members, and logs while it does.
+
+        Raises:
+            Removed: This server was removed from the cluster. The next start does not ask again.
+        """
+        logger.error("the database is damaged: resynchronizing from the other members", reason=str(why))
         while (session := await self._fetch()) is None:  # noqa: ASYNC110 - no poll: who lies must not keep all busy
             await trio.sleep(AGAIN)
         await self._sessions.replace_lost(session, KEPT)
-        logger.warning("the store is whole again", index=session.log.state.index, damaged_one=KEPT)
+        logger.warning("database resynchronization complete", index=session.log.state.index, damaged_one=KEPT)
         return session.log
 
     async def _fetch(self) -> Session | None:
-        """One that has caught up; None when it has heard instead that the cluster goes on without this member."""
+        """Return a Raft session that has caught up, or None if it learns that the cluster has excluded this member."""
         start = self._start = await self._ask()
         others = [one.number for one in start.members]
         session = self._session = await self._sessions.relearn(
@@ -141,8 +155,11 @@ class Refetch:
         return None
 
     async def _ask(self) -> Refetching:
-        """Has the loss recorded by all members that can, and believes one whom the others that answer call a member:
-        one of the note may have been removed since. What was answered stays, so that a liar gains nothing by time."""
+        """Ask all members to record the loss, and return a response whose sender the other responders list as a member.
+
+        A member in the saved list may have been removed since. Responses are kept across rounds, so a malicious server
+        gains nothing by waiting.
+        """
         while True:
             async with trio.open_nursery() as nursery:
                 for other in self._place.members:
@@ -159,7 +176,7 @@ class Refetch:
             await trio.sleep(AGAIN)
 
     def _is_undisputed(self, other: Neighbour) -> bool:
-        """One that has left and joined again has another number, and its key."""
+        """Return whether all other responders list a member, by ID or by key, since a rejoined member has a new ID."""
         return all(
             start and any(one.number == other.number or one.fingerprint == other.fingerprint for one in start.members)
             for number, start in self._answers.items()
@@ -171,25 +188,25 @@ class Refetch:
             with trio.fail_after(ASK_LIMIT):
                 self._answers[other.number] = await self._request(other)
         except (NodeError, msgspec.ValidationError, trio.TooSlowError) as error:
-            self._warn(other, str(error)[:500] or "no answer")
+            self._warn(other, str(error)[:500] or "no response")
 
     def _warn(self, other: Neighbour, words: str) -> None:
         if self._said.get(other.number) != words:
-            logger.warning("a member does not help yet", member=other.number, error=words)
+            logger.warning("cannot resynchronize from member yet", member=other.number, error=words)
         self._said[other.number] = words
 
     async def _request(self, other: Neighbour) -> Refetching | None:
-        """Asks in which life this member is, which it has lost with its store, and then tells of the loss in that."""
+        """Get this member's fencing token, lost with the database, from another member and report the loss with it."""
         start = await self._tell(other, "unknown")
-        while isinstance(start, str):  # Again when the other one was behind. `ASK_LIMIT` ends a liar's turn.
+        while isinstance(start, str):  # Repeat if the other member was behind. `ASK_LIMIT` bounds a malicious one.
             start = await self._tell(other, start)
         if start is None or start.members:
             return start
-        # One of the first release does not say who they are: then others may have been downgraded to it as well.
+        # The first release sends no member list, and other members may have been downgraded to it too.
         return replace(start, members=[replace(one, proves=False) for one in self._place.members])
 
     async def _tell(self, other: Neighbour, life: str) -> Refetching | str | None:
-        """What `Membership.refetch` answers there; None: that this server was removed."""
+        """Report the database loss to one member, and return its response. None means that this server was removed."""
         path = f"/internal/cluster/refetch?life={quote(life, safe='')}"
         stream = await dial_member(self._directory, other.address, other.pins(self._shown))
         try:
@@ -202,7 +219,7 @@ class Refetch:
         return await dial_raft(self._directory, partial(self._reach, number))
 
     def _reach(self, number: int) -> tuple[str, set[str]]:
-        """Address and keys of a member, by what its document says, or before that is the newest by what was told."""
+        """Return a member's address and accepted fingerprints, from the response until the database has caught up."""
         state = self._session.log.state if self._session else State()
         view = View(state if state.index >= self._start.index else State())
         return reach(view, self._start.members, self._shown, number)

@@ -1,6 +1,7 @@
-"""What the documents say of a member that was removed, where that is too much for the change which has removed it.
+"""Delete a removed member's records in batches, when they are too many for the transaction that removed it.
 
-Owns that it goes piece by piece, after the member's rights have ended; refuses to touch any host."""
+The member's access is revoked first. Nothing here touches any host.
+"""
 
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -26,12 +27,14 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 Rule = Callable[[Draft], None]
 _LOOK = 10.0
-"""Seconds between two looks for what is left of removed members. Rejected: to look at each change of the log, which
-would add work to every write."""
+"""Seconds between checks for records of removed members. Checking on every change would add work to every write."""
 
 
 async def tend(node: Node, nouns: Nouns, own: Log) -> None:
-    """Drops what is left whenever this member leads, until cancelled: who has removed a member may never come back."""
+    """On the leader, delete leftover records of removed members, until cancelled.
+
+    The member that began the removal may never come back to finish it.
+    """
     while True:
         await own.leading()
         for number in _with_parts(node.store.view()):
@@ -40,13 +43,13 @@ async def tend(node: Node, nouns: Nouns, own: Log) -> None:
 
 
 def _with_parts(view: View) -> list[int]:
-    """The members that have parts of pools or networks. These go last, and are few to look through."""
+    """Return the IDs of the members that have pool or network state. That is deleted last, and is cheap to scan."""
     definitions = (*view.all(POOLS), *view.all(NETWORKS))
     return sorted({int(number) for _id, definition in definitions for number in definition.parts})
 
 
 async def forget(node: Node, nouns: Nouns, number: int) -> None:
-    """Drops what is left of a member; nothing unless it was removed. A failure is logged: its rights have ended."""
+    """Delete the remaining records of a member if it was removed. A failure is only logged, as its access is revoked."""
     before = node.store.view()
     member = before.get(MEMBERS, str(number))
     if member is None or member.phase != "removed":
@@ -54,9 +57,11 @@ async def forget(node: Node, nouns: Nouns, number: int) -> None:
     rest: list[Rule] = [partial(noun.remove_member, number=number) for noun in nouns]
     try:
         for rule in [*_containers(before, number), *_volumes(before, number), *_images(before, number), *rest]:
-            await node.store.insist(rule, author=f"member:{node.member}", request=f"forget member {member.name}")
+            await node.store.insist(
+                rule, author=f"member:{node.member}", request=f"delete records of member {member.name}"
+            )
     except NodeError as error:
-        logger.error("documents of a removed member stay", member=member.name, error=str(error))
+        logger.error("failed to delete the records of a removed member", member=member.name, error=str(error))
     nouns.containers.give_up(before)
 
 

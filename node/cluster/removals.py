@@ -1,6 +1,4 @@
-"""Taking a member out of the cluster, or a server that has not finished its join.
-
-Owns the steps, and their way back after a failure; the rules are in `members/rules.py`."""
+"""Remove a member, or a server whose join is incomplete, from the cluster. A failed removal is rolled back."""
 
 from collections.abc import Callable
 from functools import partial
@@ -24,30 +22,32 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 
 LEAVE_LIMIT = 30.0
-"""Seconds in which a leaving member must have lost its vote, and again in which it must say that it has left."""
+"""Seconds within which a leaving member must lose its vote, and again within which it must confirm its reset."""
 
 _REMOVALS = "removals"
 _KEEP_AGAIN = 5.0
-"""Seconds between two tries to take back a removal that has failed."""
+"""Seconds between attempts to roll back a failed removal."""
 
 
 class _Removal(msgspec.Struct):
-    """This member is taking out the one of the number by which the note is called."""
+    """Intent record for a member removal that this member is performing, keyed by the ID of the member to remove."""
 
 
 class Removals:
-    """Those that this member carries out."""
+    """Performs the member removals requested on this member."""
 
     def __init__(self, node: Node, nouns: Nouns) -> None:
         self._node = node
         self._nouns = nouns
-        self._not_kept = trio.Event()  # set when a removal that failed could not be taken back
+        self._not_kept = trio.Event()  # Set when a failed removal could not be rolled back.
 
-    # Joiners
+    # Joining servers
 
     async def remove_joiner(self, name: str, force: bool, author: str) -> bool:
-        """Whether a server of that name was joining, and is forgotten now. `force`: as for `remove`, since it was given
-        the cluster's key."""
+        """Remove a server that is still joining, and return whether there was one with this name.
+
+        With `force`, the cluster certificate is replaced, because the server was given its key.
+        """
 
         def rule(draft: Draft) -> bool:
             if (joiner := rules.joining(draft, name)) is None:
@@ -61,7 +61,9 @@ class Removals:
         return await self._node.store.transact(rule, author=author, request="remove member")
 
     async def drop(self, number: int) -> bool:
-        """Forgets a join that has failed. Whether it had not: the server is a member, and stays one."""
+        """Discard a failed join. Return True if the join had in fact succeeded, in which case the server stays a
+        member.
+        """
 
         def rule(draft: Draft) -> bool:
             self.forget_join(draft, number)
@@ -71,7 +73,7 @@ class Removals:
         return await self._node.store.transact(rule, author="join", request="drop")
 
     def forget_join(self, draft: Draft, number: int) -> None:
-        """Drops a server that did not finish its join, and its parts of pools and networks; no member is one."""
+        """Delete the record and the pool and network state of a server that is still joining. Members are unaffected."""
         found = rules.find_member(draft, number)
         if found is not None and found.phase == "joining":
             rules.remove(draft, found)
@@ -81,10 +83,11 @@ class Removals:
     # Members
 
     async def remove(self, name: str, force: bool, author: str) -> None:
-        """Takes a member out: it gives up its vote, its document ends its rights, and it is told to reset itself.
+        """Remove a member: demote it from voter, revoke its access, and ask it to reset itself.
 
-        With `force` nobody sees to that, so that it keeps the cluster's key: the others show another one from then
-        on, and clients must accept that anew."""
+        With `force`, the member is not reset and so keeps the cluster's private key. The cluster certificate is
+        therefore replaced, and clients must accept the new one.
+        """
         node = self._node
         await node.store.barrier()
         view = node.store.view()
@@ -94,7 +97,7 @@ class Removals:
                 noun.check_removable(view, leaving.number)
             rules.check_removable(view)
         elif keypair.is_own_make(node.shown.certificate):
-            staying = node.members.reachable() - {leaving.number}  # Who is away may be the next to be removed.
+            staying = node.members.reachable() - {leaving.number}  # An offline member may be the next to be removed.
             rules.check_upgraded(one for one in rules.members(view) if one.number in staying)
         async with node.locks.hold("removal", name):
             node.notes.put(_REMOVALS, str(leaving.number), _Removal())
@@ -116,7 +119,7 @@ class Removals:
                 await trio.aclose_forcefully(reset)
 
     async def _end(self, leaving: Member, force: bool, author: str) -> None:
-        """Takes first the vote, then everything else that a member has."""
+        """Demote a member from voter, then mark it as removed and delete its records."""
         node = self._node
         await node.store.transact(
             lambda draft: rules.begin_removal(draft, leaving.number, node.member),
@@ -129,7 +132,8 @@ class Removals:
             rules.remove(draft, leaving)
             for noun in self._nouns:
                 if not force:
-                    noun.check_removable(draft, leaving.number)  # Something may have been made there meanwhile.
+                    # Something may have been created there in the meantime.
+                    noun.check_removable(draft, leaving.number)
                 if with_all:
                     noun.remove_member(draft, leaving.number)
             if renewed is not None:
@@ -138,27 +142,28 @@ class Removals:
         renewed, before = self._other_pair(leaving) if force else None, node.store.view()
         try:
             await node.store.transact(rule, author=author, request="remove member")
-        except TooLarge:  # Its rights end however much it holds.
+        except TooLarge:  # Revoke its access no matter how many records it has.
             await node.store.transact(partial(rule, with_all=False), author=author, request="remove member", waits=True)
             await remains.forget(node, self._nouns, leaving.number)
         else:
             self._nouns.containers.give_up(before)
 
     async def _keep(self, number: int, author: str) -> None:
-        """After a removal that failed: who is leaving would never vote again."""
+        """Roll back a failed removal. A member left in the leaving phase would never vote again."""
         try:
             await self._node.store.transact(
-                lambda draft: rules.keep(draft, number, self._node.member), author=author, request="keep member"
+                lambda draft: rules.keep(draft, number, self._node.member),
+                author=author,
+                request="roll back member removal",
             )
         except NodeError as error:
-            logger.warning("a removal that failed is not taken back yet", member=number, error=str(error))
+            logger.warning("failed to roll back a member removal, will retry", member=number, error=str(error))
             self._not_kept.set()
         else:
             self._node.notes.delete(_REMOVALS, str(number))
 
     async def end_removals(self, own: Log) -> None:
-        """Makes members as before whose removal this daemon, or one of before, has begun and not ended, and sees to
-        what is left of removed ones, until cancelled."""
+        """Roll back unfinished removals begun on this member, and clean up after removed members, until cancelled."""
         await self._keep_all(own)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(remains.tend, self._node, self._nouns, own)
@@ -175,7 +180,10 @@ class Removals:
                 await self._keep(int(number), f"member:{self._node.member}")
 
     def _other_pair(self, leaving: Member) -> KeyPair | None:
-        """What the cluster shows once `leaving` may not: None for a certificate that somebody else must replace."""
+        """Generate a new cluster key pair after a forced removal.
+
+        Returns None, and logs an error, if the certificate was supplied by an administrator, who must then replace it.
+        """
         if keypair.is_own_make(self._node.shown.certificate):
             return keypair.make()
         logger.error(
@@ -189,14 +197,17 @@ class Removals:
         return found is not None and found.voter
 
     async def _connect(self, leaving: Member) -> trio.abc.Stream:
-        """A connection to the leaving member, made while it still takes part."""
+        """Connect to the leaving member while it is still trusted."""
         try:
             return await self._node.peers.connect(leaving.number)
         except Unavailable as error:
-            raise Unavailable(f"{error}. Remove it with force if it is gone for good") from error
+            raise Unavailable(f"{error}. Remove it with force if it is permanently unavailable") from error
 
     async def _tell_reset(self, leaving: Member, stream: trio.abc.Stream) -> None:
-        """It is trusted no more, and all other removals wait for this one."""
+        """Ask a removed member to reset itself.
+
+        Time and response size are limited, because it is no longer trusted and other removals are waiting.
+        """
         try:
             with trio.fail_after(LEAVE_LIMIT):
                 (await request(stream, "PUT", "/1.0/cluster", {"enabled": False}, limit=2**16)).metadata()
@@ -204,7 +215,11 @@ class Removals:
             logger.warning("a removed member did not reset itself", member=leaving.name, error=str(error) or "silent")
 
     async def _until(self, condition: Callable[[], bool], words: str) -> None:
-        """Waits until applied documents make a condition true. Unavailable with `words` after LEAVE_LIMIT seconds."""
+        """Wait until a change to the member records makes a condition true.
+
+        Raises:
+            Unavailable: The condition is still false after `LEAVE_LIMIT` seconds. The message starts with `words`.
+        """
         async with self._node.log.watch(MEMBERS.name) as changes:
             with trio.move_on_after(LEAVE_LIMIT):
                 while not condition():

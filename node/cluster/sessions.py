@@ -1,6 +1,7 @@
-"""Which log is this member's store, and the tasks that live as long as it: Raft itself, and who follows it.
+"""Open and supervise this member's Raft node, and replace its database on a join, leave or recovery.
 
-Owns opening the store and putting another one in its place (a join, a leave); refuses to know why."""
+Background tasks that depend on the Raft node run exactly as long as it does.
+"""
 
 import shutil
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -25,7 +26,7 @@ Dial = Callable[[int], Awaitable[trio.abc.Stream]]
 
 
 class Session:
-    """One log that runs in `nursery`, with followers once it is the store."""
+    """One running Raft node, and the background tasks that depend on it once it is the current one."""
 
     def __init__(self, log: Log, nursery: trio.Nursery) -> None:
         self.log = log
@@ -36,7 +37,7 @@ class Session:
         self._ended = trio.Event()
 
     async def start(self) -> None:
-        """Returns when the log takes part."""
+        """Start the Raft node and wait until it is running."""
         await self._nursery.start(self._run)
 
     async def _run(self, task_status: trio.TaskStatus[None]) -> None:
@@ -44,14 +45,18 @@ class Session:
             with self._scope:
                 async with trio.open_nursery() as self._inner:
                     await self._inner.start(self.log.run)
-                    self._inner.start_soon(health.watch_room, self.log)  # No follower: also while it is fetched.
+                    # Started here, so that it also runs during a resynchronization.
+                    self._inner.start_soon(health.watch_room, self.log)
                     task_status.started()
         finally:
             self._ended.set()
 
     def follow(self, followers: Sequence[Follower]) -> None:
-        """Starts what must happen as the log applies, once: a server may leave its cluster while it starts."""
-        assert self._inner is not None, "start() comes first"
+        """Start the tasks that depend on this Raft node, at most once.
+
+        This can be called twice, because a server may leave its cluster during startup.
+        """
+        assert self._inner is not None, "start() must be called first"
         if self._followed:
             return
         self._followed = True
@@ -59,27 +64,29 @@ class Session:
             self._inner.start_soon(follower, self.log)
 
     async def end(self) -> None:
-        """Stops followers and log; its files are closed afterwards."""
+        """Stop the Raft node and its dependent tasks, and wait until its files are closed."""
         self._scope.cancel()
         await self._ended.wait()
 
 
 KEPT = "raft.before-epoch-"
-"""The name of the store that a recovery has replaced, before the number of the new epoch or a higher one."""
+"""Directory name prefix of a database that a recovery replaced. The suffix is at least the new epoch's number."""
 OLD = "older-than-host"
-"""An empty file in a store that was replaced while it lacked what had been done on this host."""
+"""Name of an empty marker file in a database that was older than the host's state when it was replaced."""
 
 
 def kept_stores(directory: Path) -> dict[int, Path]:
-    """Those of a state directory, by their numbers."""
+    """Return the paths of the replaced databases in a state directory, by their numeric suffix."""
     found = {path.name.removeprefix(KEPT): path for path in directory.glob(f"{KEPT}*") if path.is_dir()}
     return {int(number): path for number, path in found.items() if number.isdigit()}
 
 
 class Sessions:
-    """The sessions of a member. The store is `raft/`; `raft.new/` is one that is not yet it, or no longer.
+    """Manages this member's current Raft session and its replacement.
 
-    The two change places in one rename, so that after a crash `raft/` is always a whole store."""
+    The current database is in `raft/`, and an incoming or outgoing one is in `raft.new/`. They are exchanged in one
+    atomic rename, so `raft/` is always a complete database after a crash.
+    """
 
     def __init__(self, directory: Path, nursery: trio.Nursery, dial: Dial) -> None:
         self._store = directory / "raft"
@@ -90,9 +97,12 @@ class Sessions:
         self.current: Session
 
     async def open(self, own: KeyPair, *, first: bool, bookmark: Bookmark | None = None) -> Log:
-        """Opens the store; at the `first` start of a server makes one of a single member, when there is none.
+        """Open the database and start its Raft node. On the `first` start, create a single-member one if none exists.
 
-        Damaged, or FileNotFoundError, for a store that cannot be started on."""
+        Raises:
+            Damaged: The database is corrupt.
+            FileNotFoundError: The database is missing.
+        """
         create = first and not self._store.exists()
         log = self._create(self._store, own, {}) if create else Log.open(self._store, self._dial, bookmark=bookmark)
         await trio.to_thread.run_sync(self._clear, log.identity)
@@ -100,8 +110,11 @@ class Sessions:
         return log
 
     def _clear(self, own: Identity) -> None:
-        """Forgets the store that is not the current one, unless a recovery or leave was cut short. That of the epoch
-        before is kept, and so is one that is marked as `OLD`: if need be where it is."""
+        """Delete a leftover `raft.new/`, unless an interrupted recovery or leave was going to keep it.
+
+        A database of an earlier epoch, or one marked as older than the host, is set aside. If that fails, it stays in
+        place.
+        """
         with suppress(FileNotFoundError, Damaged):
             other = recovery.read(self._other).identity
             if (other.cluster == own.cluster and other.epoch < own.epoch) or (self._other / OLD).exists():
@@ -111,28 +124,28 @@ class Sessions:
         self.forget()
 
     async def relearn(self, identity: Identity, others: Iterable[int], *, term: int, index: int, dial: Dial) -> Session:
-        """A session that receives this member's own log anew, from the others."""
+        """Start a session that receives this member's Raft log again from the other members."""
         shutil.rmtree(self._other, ignore_errors=True)
         return await self._started(Log.rejoin(self._other, identity, others, term=term, index=index, dial=dial))
 
     async def replace_lost(self, session: Session, kept: str) -> None:
-        """Makes a session the current one in place of a store that could not be opened, which stays as `kept`."""
+        """Make a session current in place of a database that could not be opened, which is kept under the name `kept`."""
         exchange(self._store, self._other)
         self.current = session
         self._put_aside(kept)
 
     async def learn(self, cluster: str, epoch: int, member: int, dial: Dial) -> Session:
-        """A session that receives the log of another cluster beside the current one."""
+        """Start a session, next to the current one, that receives the Raft log of the cluster being joined."""
         shutil.rmtree(self._other, ignore_errors=True)
         return await self._started(Log.join(self._other, cluster=cluster, epoch=epoch, member=member, dial=dial))
 
     async def fresh(self, own: KeyPair, addresses: Mapping[str, str]) -> Session:
-        """A session on a new store of a single member with these settings, beside the current one."""
+        """Start a session, next to the current one, on a new single-member database with the given address settings."""
         shutil.rmtree(self._other, ignore_errors=True)
         return await self._started(self._create(self._other, own, addresses))
 
     async def begin(self, make: Callable[[Path], None]) -> Session:
-        """A session on a store that `make` writes (in a thread) into the directory that it is given."""
+        """Start a session on a database that `make`, run in a worker thread, writes into the directory passed to it."""
         shutil.rmtree(self._other, ignore_errors=True)
         try:
             await trio.to_thread.run_sync(make, self._other)
@@ -142,20 +155,21 @@ class Sessions:
             raise
 
     def mark_old(self) -> None:
-        """Says of the current store, before it is replaced and kept, that it is older than this host."""
+        """Mark the current database as older than this host's state, before it is replaced and set aside."""
         (self._store / OLD).touch(0o600)
         sync_folder(self._store)
 
     async def adopt(self, session: Session) -> None:
-        """Makes a session the current one; the store before stays in `raft.new/` until `forget`."""
+        """Make a session current. The previous database stays in `raft.new/` until it is deleted or set aside."""
         exchange(self._store, self._other)
         before, self.current = self.current, session
-        with trio.CancelScope(shield=True):  # The caller must learn that they have changed places.
+        with trio.CancelScope(shield=True):  # The caller must learn that the databases were exchanged.
             await before.end()
 
     async def revert(self) -> Log:
-        """Takes an adoption back: the store before is opened again."""
-        swap(self._store, self._other)  # It stays so when the sync fails: the next start must find the store before.
+        """Roll back `adopt` by reopening the previous database."""
+        # Keep the swap even if the sync fails: the next start must find the previous database.
+        swap(self._store, self._other)
         sync_folder(self._store.parent)
         await self.current.end()
         log = Log.open(self._store, self._dial)
@@ -163,17 +177,20 @@ class Sessions:
         return log
 
     def follow(self) -> None:
-        """Starts the followers of the current session."""
+        """Start the tasks that depend on the current Raft node."""
         self.current.follow(self.followers)
 
     async def discard(self, session: Session) -> None:
-        """Ends a session that was not adopted, and removes its log."""
+        """Stop a session that never became current, and delete its database."""
         await session.end()
         self.forget()
 
     def keep(self, epoch: int) -> Path:
-        """Puts the store before an epoch aside, instead of forgetting it. Its number is above those of all that are
-        kept: epochs begin anew in another cluster, and after the loss of a store."""
+        """Set aside the database that preceded an epoch instead of deleting it, and return its new path.
+
+        Its number is higher than those of all kept databases, because epochs restart in a new cluster and after a
+        database loss.
+        """
         last = max(kept_stores(self._store.parent), default=0)
         return self._put_aside(f"{KEPT}{max(epoch, last + 1)}")
 
@@ -185,7 +202,7 @@ class Sessions:
         return kept
 
     def forget(self) -> None:
-        """Removes the store that is not the current one."""
+        """Delete the database in `raft.new/`."""
         shutil.rmtree(self._other, ignore_errors=True)
 
     def _create(self, directory: Path, own: KeyPair, addresses: Mapping[str, str]) -> Log:

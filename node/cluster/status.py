@@ -1,4 +1,4 @@
-"""What `lxd-node cluster status` and `list` show: how the store does, and each member."""
+"""Collect the database and member status shown by `lxd-node cluster status` and `lxd-node cluster list`."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -17,7 +17,7 @@ from lxdnode.raft.lateness import BOUNDS
 
 
 async def describe(node: Node, storage: Storage, images: Images) -> dict[str, Any]:
-    """From local state: it is asked when nothing else answers."""
+    """Return the cluster status using only local state, so that it works when no other member responds."""
     view, status = node.store.view(), node.log.status()
     voters = status.members.voters
     return {
@@ -52,8 +52,8 @@ async def _pools(storage: Storage, view: View) -> dict[str, list[str]]:
     warnings, unknown = storage.fullness.warnings(), []
     try:
         unknown = await storage.unknown_paths(view)
-    except OSError as error:  # The rest is needed most when a disk fails.
-        warnings.append(f"A storage pool cannot be read, so unknown data are not listed: {error}")
+    except OSError as error:  # The rest of the status matters most when a disk is failing.
+        warnings.append(f"A storage pool cannot be read, so orphaned volumes are not listed: {error}")
     return {"full_pools": warnings, "unknown": unknown}
 
 

@@ -1,7 +1,8 @@
-"""Work that a backup, or a store older than its host, shows as begun. It has ended since, and nobody here knows how.
+"""Drop the records of in-progress operations from a restored backup or a database older than its host.
 
-Owns which of their documents are not kept; refuses to touch data. A daemon would take such work for that of one
-that died, and delete what has the name by now. Without a document these data are unknown ones (`unknown.py`)."""
+Those operations have since ended with an unknown outcome. Crash recovery would treat them as interrupted, and delete
+whatever data has the name by now. Without a record, that data is listed as orphaned instead.
+"""
 
 from lxdnode.node.containers import rules as container_rules
 from lxdnode.node.containers.moves import rules as move_rules
@@ -14,7 +15,7 @@ from lxdnode.node.store.documents import Draft
 
 
 def drop(draft: Draft, member: int) -> None:
-    """Forgets what the only member of such documents was making or deleting, and ends its moves."""
+    """Delete the records of objects that the sole member was creating or deleting, and roll back its moves."""
     _drop_containers(draft, member)
     for id, _pool in list(draft.all(POOLS)):
         _drop_volumes(draft, id)

@@ -1,6 +1,8 @@
-"""Volumes on this member's pools of which no document speaks: after a restore, or when somebody has put them there.
+"""List, adopt and delete orphaned volumes: those in this member's pools that have no database record.
 
-Owns how they get documents again, and how they go; refuses to do either unasked. What they were says `former.py`."""
+Orphans result from restoring a database backup or from copying data into a pool. They are adopted or deleted only on
+request.
+"""
 
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
@@ -34,8 +36,13 @@ from lxdnode.node.store.documents import Draft, View
 
 
 class Item(msgspec.Struct):
-    """One of them by its place on the pools, `POOL/containers/NAME`: what it was and how that is known, or what is in
-    the way."""
+    """The result for one orphaned volume.
+
+    Attributes:
+        name: Path of the volume, such as `POOL/containers/NAME`.
+        source: Where its recovered metadata came from.
+        problem: Why it cannot be adopted or deleted.
+    """
 
     name: str
     source: str = ""
@@ -53,7 +60,7 @@ class _Found:
 
 
 class Unknown:
-    """Volumes are given by the names of their items. A problem with one stops no other."""
+    """Lists, adopts and deletes orphaned volumes, identified by path. A failure for one does not affect the others."""
 
     def __init__(self, node: Node, nouns: Nouns) -> None:
         self._node = node
@@ -61,8 +68,8 @@ class Unknown:
         self._containers = nouns.containers
 
     async def look(self) -> list[Item]:
-        """All of them, with what `adopt` would make of them."""
-        draft = Draft(self._node.log.state)  # One for all, since a snapshot needs its container. It is not committed.
+        """Return all orphaned volumes, each with the result that adopting it would have."""
+        draft = Draft(self._node.log.state)  # One dry-run transaction for all, since a snapshot needs its container.
 
         async def write(found: _Found, was: Former) -> None:
             self._write(draft, found, was)
@@ -70,7 +77,7 @@ class Unknown:
         return await self._treat(await self._found(), write)
 
     async def adopt(self, names: Collection[str], author: str) -> list[Item]:
-        """Makes containers, snapshots and custom volumes of them again. A container that runs goes on."""
+        """Recreate the container, snapshot and custom volume records of orphans. A running container keeps running."""
         await self._node.until_ready()
         storage = self._storage
 
@@ -78,7 +85,7 @@ class Unknown:
             id = await self._node.store.transact(
                 lambda draft: self._write(draft, found, was), author=author, request=f"adopt {found.name}"
             )
-            if storage.shared.has(found.pool):  # No member may have it in use.
+            if storage.shared.has(found.pool):  # It may not be active on any member.
                 await storage.driver(found.pool).make_ready(found.volume)
             if found.volume.kind is Kind.CONTAINER:
                 storage.link(found.volume.name, storage.container_path(found.pool, found.volume.name))
@@ -90,7 +97,7 @@ class Unknown:
             return await self._treat(volumes, take)
 
     async def forget(self, names: Collection[str]) -> list[Item]:
-        """Deletes them."""
+        """Delete the named orphaned volumes."""
         await self._node.until_ready()
         runtime, done = self._containers.runner.runtime, []
         async with self._chosen(names) as volumes:
@@ -99,7 +106,7 @@ class Unknown:
                 item = Item(found.name, "deleted")
                 try:
                     if found.volume.kind is Kind.CONTAINER and found.volume.name in running:
-                        raise NodeError("it runs: adopt it, then stop and delete it")
+                        raise NodeError("the container is running: adopt it, then stop and delete it")
                     await self._delete(found)
                 except (NodeError, DriverError) as error:
                     item = Item(found.name, problem=str(error))
@@ -108,15 +115,19 @@ class Unknown:
 
     @asynccontextmanager
     async def _chosen(self, names: Collection[str]) -> AsyncIterator[list[_Found]]:
-        """Those of the names, which nobody else here adopts or deletes during the block. NodeError when it cannot be
-        told now that they are unknown."""
+        """Yield the named orphans, while blocking other adoptions and deletions on this member.
+
+        Raises:
+            NodeError: It cannot currently be confirmed that they are orphaned.
+        """
         async with self._node.locks.hold("unknown", "adopt or forget"):
             if await self._node.store.barrier() is not None:
                 raise NodeError(
-                    "The cluster cannot say now what is known: try again when a majority of its members answers"
+                    "Cannot confirm which volumes are orphaned without quorum: try again when a majority of "
+                    "the members is online"
                 )
             if self._node.locks.is_any_object_held:
-                # A volume that is renamed bears a name of which no document speaks yet.
+                # A volume that is being renamed has a name with no record yet.
                 raise NodeError("Containers or volumes of this member are being changed: try again when that is done")
             chosen = [found for found in await self._found() if found.name in names]
             for found in chosen:
@@ -124,7 +135,7 @@ class Unknown:
             yield chosen
 
     async def _delete(self, found: _Found) -> None:
-        """Removes the data, and the link that led to them: a container of that name may be on another pool."""
+        """Delete an orphaned volume, and its symlink unless that points to a same-named container in another pool."""
         driver = self._storage.driver(found.pool)
         await driver.delete_volume(found.volume)
         container = found.volume.name.partition("/")[0]
@@ -137,7 +148,7 @@ class Unknown:
         return [_Found(*one) for one in await self._storage.find_unknown(self._node.store.view())]
 
     async def _treat(self, volumes: list[_Found], work: Callable[[_Found, Former], Awaitable[None]]) -> list[Item]:
-        """Does something with each, once it is known what it was."""
+        """Recover the metadata of each orphaned volume, call `work` with it, and return the results."""
         stores = await trio.to_thread.run_sync(lambda: list(former.stores(self._node.directory))) if volumes else []
         done, host = [], self._containers.runner.range
         for found in volumes:
@@ -151,7 +162,11 @@ class Unknown:
         return done
 
     def _write(self, draft: Draft, found: _Found, was: Former) -> str:
-        """Gives a volume its documents; returns the id of the container or volume. NodeError."""
+        """Write the records for an orphaned volume, and return the ID of its container or custom volume.
+
+        Raises:
+            NodeError: The volume cannot be adopted.
+        """
         if isinstance(was.was, Custom):
             pool_id, pool = draft.named(POOLS, found.pool)
             fresh = msgspec.structs.replace(was.was, member=self._node.member)
@@ -180,7 +195,9 @@ class Unknown:
         return id
 
     def _owner(self, draft: Draft, found: _Found) -> str:
-        """The id of the container of a snapshot. NodeError when there is none beside it."""
+        """Return the ID of an orphaned snapshot's container, or raise NodeError if it is not on the same member and
+        pool.
+        """
         name = found.volume.name.partition("/")[0]
         id = draft.find(KIND, name)
         record = draft.get(CONTAINERS, id) if id else None
@@ -190,25 +207,27 @@ class Unknown:
 
 
 def _check_unpromised(view: View, found: _Found) -> None:
-    """NodeError for data that may be those of a rename: another member's in a shared pool, or one that was left."""
+    """Raise NodeError if a volume may belong to an unfinished rename or move, here or on another member of a shared
+    pool.
+    """
     name, is_custom = found.volume.name.partition("/")[0], found.volume.kind is Kind.CUSTOM
     if volume_names.is_promised(view, name) if is_custom else container_names.is_promised(view, name):
-        raise NodeError(f"{found.name} may belong to a rename or move that has not ended: its member finishes that")
+        raise NodeError(f"{found.name} may belong to an unfinished rename or move, which its member will complete")
 
 
 def _check_name(draft: Draft, found: _Found) -> None:
-    """NodeError when a container that there is bears the name."""
+    """Raise NodeError if an existing container has the same name as an orphaned one."""
     name = found.volume.name
     if draft.find(KIND, name) is not None:
         member = name_of(draft, rules.owner(draft, name))
         raise NodeError(
-            f"a container {name} is on member {member}: give that another name (lxc rename {name} NEW) and adopt this, "
-            f"or delete these data (lxd-node forget {found.name})"
+            f"a container {name} already exists on member {member}: rename it (lxc rename {name} NEW) and "
+            f"adopt this volume, or delete this volume (lxd-node forget {found.name})"
         )
 
 
 def _fitting(draft: Draft, saved: Saved, pool: str) -> Saved:
-    """A container or snapshot with those of its profiles that there are, and its root disk where its files are."""
+    """Return recovered metadata with only the profiles that exist, and with the root disk on the orphan's pool."""
     names = [name for name in saved.profiles if draft.find(PROFILE, name) is not None]
     there = [profile for _, profile in find_requested(draft, names)]
     devices = snapshot_rules.on_pool(saved.devices, overlay(there, {}, saved.devices)[1], pool)

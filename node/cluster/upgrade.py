@@ -1,6 +1,4 @@
-"""Raises the cluster's level when the programs of all members can apply it: made by whoever leads.
-
-Owns when to look, and the words that the daemon's log has for it; the rule is in `members/rules.py`."""
+"""On the leader, raise the cluster schema version once every member supports the new version."""
 
 import structlog
 import trio
@@ -15,11 +13,11 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 
 _AGAIN = 0.5
-"""Seconds until the next attempt when one has failed."""
+"""Seconds to wait after a failed attempt."""
 
 
 async def keep(node: Node, own: Log) -> None:
-    """Raises the level whenever that is due and this member leads, until cancelled."""
+    """Raise the cluster schema version whenever possible while this member is the leader, until cancelled."""
     async with own.watch(MEMBERS.name) as changes:
         while True:
             await own.leading()
@@ -27,12 +25,12 @@ async def keep(node: Node, own: Log) -> None:
                 await anext(changes)
                 continue
             try:
-                await node.store.transact(raise_level, author="leader", request="raise level")
+                await node.store.transact(raise_level, author="leader", request="raise schema version")
             except NodeError as error:
-                # The lead or the quorum was lost meanwhile: who leads next goes on.
-                logger.info("level not raised", error=str(error))
+                # Leadership or quorum was lost. The next leader continues.
+                logger.info("failed to raise the cluster schema version", error=str(error))
                 await trio.sleep(_AGAIN)
             else:
                 logger.info(
-                    "the cluster speaks another level: older members must be upgraded now", level=own.state.level
+                    "raised the cluster schema version: older members must now be upgraded", level=own.state.level
                 )

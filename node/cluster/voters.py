@@ -1,6 +1,4 @@
-"""Keeps the voters as many and as reachable as wanted: one step at a time, made by whoever leads.
-
-Owns when to look and the transaction; which step is next is `raft/membership.py`'s."""
+"""On the leader, maintain the configured number of reachable Raft voters, one membership change at a time."""
 
 from functools import partial
 
@@ -21,21 +19,22 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 
 LOOK = 0.5
-"""Seconds between two looks, when no member's document changes: liveness is a clock's matter, there is no event for a
-member that stays away, and who leads has to hear the others first."""
+"""Seconds between checks while no member record changes. No event signals that a member has stayed offline, and a new
+leader must first hear from the others.
+"""
 REPLACE_AFTER = 10.0
-"""Seconds after which a voter that is not heard is replaced; a restart must not cost it its vote."""
+"""Seconds without contact after which a voter is replaced. A restart must not cost a member its vote."""
 PROMOTE_WITHIN = 1.0
-"""Seconds within which a spare must have been heard to get a vote."""
+"""Maximum seconds since the last contact with a non-voter for it to be promoted."""
 TRY_LIMIT = 5.0
-"""Seconds in which the disks of the needed voters must take an entry, before a vote changes."""
+"""Seconds within which the required voters must persist a probe entry before a voter change."""
 JOIN_LIMIT = 60.0
-"""Seconds after which a join whose server is not heard is forgotten."""
+"""Seconds without contact after which a joining server is discarded."""
 AUTHOR, REQUEST = "leader", "voters"
 
 
 async def keep(node: Node, removals: Removals, own: Log) -> None:
-    """Makes the next change whenever this member leads, until cancelled."""
+    """Adjust the set of voters while this member is the leader, until cancelled."""
     async with own.watch(MEMBERS.name) as changes:
         while True:
             await own.leading()
@@ -45,13 +44,15 @@ async def keep(node: Node, removals: Removals, own: Log) -> None:
                 await _step(node, own)
                 await _forget_silent_joins(node, removals, own)
             except (NodeError, LogError) as error:
-                # The lead or the quorum was lost meanwhile: who leads next goes on.
-                logger.info("voters not changed", error=str(error))
+                # Leadership or quorum was lost. The next leader continues.
+                logger.info("failed to change voters", error=str(error))
 
 
 async def _step(node: Node, own: Log) -> None:
-    """Makes the changes that are due, one right after the other: between two promotions an even number votes, and the
-    loss of one member more than before would cost the quorum."""
+    """Apply all pending voter changes back to back.
+
+    Between two promotions the number of voters is even, which raises the quorum without tolerating more failures.
+    """
     is_tried = False
     while (change := membership.plan(own.state, *_situation(node, own), node.member)) is not None:
         if isinstance(change, membership.HandOver):
@@ -74,9 +75,11 @@ async def _forget_silent_joins(node: Node, removals: Removals, own: Log) -> None
 
 
 def _situation(node: Node, own: Log) -> tuple[int, set[int], frozenset[int]]:
-    """How many voters are wanted, who is there, and who holds the log. Who shall get a vote must be linked and heard
-    just now: a vote for one that has just died would cost the quorum. Who has one may be away for a restart. One whose
-    disk takes nothing is as good as away."""
+    """Return the desired number of voters, the available members, and the members whose log is caught up.
+
+    A member must be connected and recently heard from to be promoted, because promoting a dead one could lose quorum.
+    An existing voter may be offline briefly for a restart. A member that cannot write to its disk counts as offline.
+    """
     status, ages = own.status(), own.liveness()
     patient = {number for number in status.members.voters if ages.get(number, REPLACE_AFTER) < REPLACE_AFTER}
     return (
@@ -87,15 +90,18 @@ def _situation(node: Node, own: Log) -> tuple[int, set[int], frozenset[int]]:
 
 
 def _present(own: Log) -> set[int]:
-    """This member, and those that are linked and were heard just now."""
+    """Return this member and the connected members that were heard from very recently."""
     ages = own.liveness()
     heard = {number for number in own.status().connected if ages.get(number, PROMOTE_WITHIN) < PROMOTE_WITHIN}
     return heard | {own.identity.member}
 
 
 def _has_majority(own: Log, change: membership.VoteChange) -> bool:
-    """Whether most of those who vote after a change are there. One that has just failed must come back, or lose its
-    vote, first. So must one whose disk lacks the last change of members: a full one is heard all the same."""
+    """Return whether a majority of the voters after a change would be online and up to date.
+
+    A voter that has just failed must first return or be demoted. So must one that has not persisted the last membership
+    change: a member with a full disk still sends heartbeats.
+    """
     status, changed = own.status(), own.state.group_revision(MEMBERS.name, "")
     after = set(status.members.voters) ^ {change.member}
     ready = [number for number in after & _present(own) if status.held.get(number, 0) >= changed]
@@ -103,8 +109,11 @@ def _has_majority(own: Log, change: membership.VoteChange) -> bool:
 
 
 async def _try_disks(node: Node, own: Log, change: membership.VoteChange) -> None:
-    """Writes a member's document as it is, and waits for the disks that the change needs. In a quiet cluster a full one
-    lacks nothing, and would first fail at the change, which is in force at once."""
+    """Commit a no-op write and wait until the voters that a change depends on have persisted it.
+
+    In an idle cluster a member with a full disk looks up to date. It would first fail on the change itself, which takes
+    effect immediately.
+    """
     await node.store.transact(partial(_touch, number=change.member), author=AUTHOR, request=REQUEST)
     with trio.move_on_after(TRY_LIMIT):
         while own.is_leader and not _has_majority(own, change):  # noqa: ASYNC110 - acknowledgements make no event
@@ -117,7 +126,7 @@ def _touch(draft: Draft, number: int) -> None:
 
 
 def _vote(draft: Draft, change: membership.VoteChange, planned_on: dict[str, Member]) -> None:
-    """Nothing once a member has changed: the step may be the wrong one then, or have no majority."""
+    """Promote or demote a member, unless any member record has changed since the plan, which may then be unsafe."""
     if dict(draft.all(MEMBERS)) == planned_on:
         id = str(change.member)
         draft.put(MEMBERS, id, msgspec.structs.replace(planned_on[id], voter=change.voter))

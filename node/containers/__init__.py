@@ -1,1 +1,1 @@
-"""Containers: their records, the rules of their configuration, and what is done with them on this member."""
+"""Containers: database records, configuration validation, and operations on this cluster member."""

@@ -15,7 +15,7 @@ from lxdnode.node.networks import users
 from lxdnode.node.store.documents import CLAIMS, Draft, View
 
 _CLAIMS = "ip"
-"""The group of claims, named `NETWORK/ADDRESS`, that keeps concurrent allocations apart."""
+"""Claim group that prevents concurrent allocation of the same address. Claims are named `NETWORK/ADDRESS`."""
 
 
 def requests(found: Expanded) -> Iterator[tuple[users.Nic, list[str]]]:

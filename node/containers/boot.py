@@ -1,7 +1,7 @@
-"""What the start and the end of a daemon are for its containers: some start with it, and all end with the host.
+"""Autostart containers when the daemon starts, and stop them when the host shuts down.
 
-Owns which and in what order, and what has to wait for the cluster; refuses to start and stop anything itself
-(`lifecycle.py` does)."""
+This module decides which containers start or stop, in what order, and which must wait for the cluster.
+"""
 
 from collections.abc import Callable
 
@@ -19,17 +19,22 @@ from lxdnode.node.node import Node
 
 logger = structlog.get_logger(__name__)
 _PATIENCE = 30.0
-"""Seconds that the next container waits for one that starts: root in a container, or whoever has made its image or its
-stored processes, can have a start take for ever."""
+"""Seconds to wait for one container's start before moving on to the next. Container root, or the author of its image or
+checkpoint, can make a start hang forever.
+"""
 _STARTS = ("start", "restart")
-"""The work after which a container runs. A reboot from inside is a start."""
+"""Lock actions after which a container is running. A reboot from inside the container counts as a start."""
 _SHUTDOWN = 30
-"""Seconds that a container has to end with the host, unless it says otherwise."""
+"""Default number of seconds that a container gets to shut down when the host shuts down."""
 
 
 class Boot:
-    """`may_start`: what runs here is known, and containers may start and stop. `done`: all that start with the daemon
-    have done so, or failed, or keep the next ones waiting no longer."""
+    """Starts containers at daemon startup and stops them at host shutdown.
+
+    Attributes:
+        may_start: Set once the running containers are known, so containers can be started and stopped.
+        done: Set once every autostart has succeeded, failed or timed out.
+    """
 
     def __init__(self, node: Node, containers: Lifecycle) -> None:
         self._node = node
@@ -39,8 +44,10 @@ class Boot:
         self._queued: set[str] = set()
 
     async def start_due(self, chosen: Callable[[str], bool]) -> None:
-        """Starts what is to start with the daemon, in order; a failure is logged and the next one goes on. What an
-        earlier call has still to start is left to that."""
+        """Start the autostart containers accepted by `chosen`, in priority order.
+
+        Failures are logged and do not stop the sequence. Containers already queued by an earlier call are skipped.
+        """
         own, view = self._containers, self._node.store.view()
         mine = [id for id, one in view.all(CONTAINERS) if one.member == self._node.member and chosen(id)]
         due = [
@@ -60,16 +67,19 @@ class Boot:
         try:
             now = self._containers.runner.reports.as_reported(one.id)  # It may have changed while others started.
             is_due = now.container.member == self._node.member and _starts_with_daemon(now)
-            if is_due and not self._node.shutdown.is_set():  # `end_all` would not know of it.
+            if is_due and not self._node.shutdown.is_set():  # `end_all` would miss this container.
                 await self._containers.start(one.id, stateful=now.status.stateful)
-        except Exception as error:  # Whatever it is: the others start, and so does the daemon.
-            logger.error("container does not start with the daemon", container=one.name, exc_info=error)
+        except Exception as error:  # No failure may prevent the other containers or the daemon from starting.
+            logger.error("failed to autostart container", container=one.name, exc_info=error)
         self._queued.discard(one.id)
         ended.set()
 
     async def end_all(self) -> None:
-        """Stops all containers of this member, by priority; those that were not frozen start again with the daemon. One
-        that lost its documents runs on, as nobody knows what it is, unless all documents are older than the host."""
+        """Stop all containers on this member in priority order, for host shutdown.
+
+        Containers that were not frozen start again with the daemon. A container without a database record keeps
+        running, unless the whole database is older than the host's state.
+        """
         if self._node.bookmark.is_ahead:
             await self._end_by_name()
             return
@@ -85,7 +95,7 @@ class Boot:
                     nursery.start_soon(self._end, found)
 
     async def _end_by_name(self) -> None:
-        """All that run, at once and unreported: old documents do not say which they are."""
+        """Stop all running containers in parallel without updating the database, which is too old to identify them."""
         runner = self._containers.runner
         async with open_spawner() as spawner, trio.open_nursery() as nursery:
             runtime = Runtime(spawner, runner.layout, self._node.directory / "containers")
@@ -95,15 +105,15 @@ class Boot:
     async def _end(self, found: Expanded) -> None:
         try:
             await self._stop(found)
-        except DriverError as error:  # The others end all the same.
-            logger.error("container has not ended with the host", container=found.name, error=str(error))
+        except DriverError as error:  # Still stop the other containers.
+            logger.error("failed to stop container at host shutdown", container=found.name, error=str(error))
 
     async def _stop(self, found: Expanded) -> None:
         own, locks = self._containers, self._node.locks
         if own.runner.live(found.id) is None and locks.holder(found.id) in _STARTS:
             with trio.move_on_after(_PATIENCE):
                 async with locks.hold(found.id, "stop"):
-                    pass  # It runs now, or has failed to.
+                    pass  # The start has now succeeded or failed.
         live = own.runner.live(found.id)
         if live is None:
             return
@@ -127,7 +137,7 @@ async def _shut_down(running: Running) -> None:
         await running.kill()
         await running.ended()
     except DriverError as error:
-        logger.error("container has not ended with the host", container=running.name, error=str(error))
+        logger.error("failed to stop container at host shutdown", container=running.name, error=str(error))
 
 
 def _number(found: Expanded, key: str, default: int = 0) -> int:

@@ -1,7 +1,8 @@
-"""Changed containers: what runs here follows their documents, whoever writes them, and what other members have taken
-over while this one was away (`Moves.take`) ends.
+"""Reconcile the containers running on this member with their database records.
 
-Owns which of the two it is; the pool shuts this host out of volumes that were taken over already."""
+Configuration changes are applied no matter which member wrote them. Containers that another member took over while this
+one was offline are stopped. The shared storage pool has already fenced this host off from their volumes.
+"""
 
 import structlog
 
@@ -17,7 +18,7 @@ logger = structlog.get_logger(__name__)
 
 
 class ContainerChanges:
-    """Brings them to this member, also when it is back and learns of many at once."""
+    """Applies container record changes on this member, including those it missed while offline."""
 
     def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
         self._node = node
@@ -25,41 +26,55 @@ class ContainerChanges:
         self._containers = containers
 
     def reconciler(self) -> Reconciler:
-        """Acts whenever a container has changed, on whichever member."""
+        """Return a reconciler that runs whenever a container record changes on any member."""
         return Reconciler(CONTAINERS.name, self._ids, self.apply)
 
     def _ids(self) -> list[str]:
-        """This member's, and "" for those that may be here and are others'."""
+        """Return the IDs of this member's containers, plus "" to trigger a check for taken-over containers."""
         return ["", *(id for id, one in self._node.store.view().all(CONTAINERS) if one.member == self._node.member)]
 
     async def apply(self, id: str) -> None:
-        """Has a container run here as its document says, if it is this member's. DriverError."""
+        """Apply a container's record if the container is on this member. Otherwise stop taken-over containers.
+
+        Raises:
+            DriverError: The change could not be applied on the host.
+        """
         await self._containers.runner.found.wait()
         container = self._node.store.view().get(CONTAINERS, id)
-        if container and container.member == self._node.member:  # One that was taken over may still run here.
+        # A container that another member took over may still be running here.
+        if container and container.member == self._node.member:
             await self._containers.runner.apply(id)
         else:
             await self._end_taken()
 
     async def _end_taken(self) -> None:
-        """Ends all here that is another member's by now. It goes by what is in use: a container may have got another
-        name where it is, or have been deleted. DriverError when a volume cannot be let go."""
+        """Stop local containers that another member has taken over, and release their shared volumes.
+
+        This scans the volumes in use rather than the records, because the container may since have been renamed or
+        deleted.
+
+        Raises:
+            DriverError: A volume cannot be released.
+        """
         for pool, name in self._storage.shared.containers():
-            id = names.bearer(self._node.store.view(), name)  # A volume has its new name before the document.
+            id = names.bearer(self._node.store.view(), name)  # A volume is renamed before its record is.
             if self._may_be_lost(id):
                 async with self._node.locks.hold(id or name, "move"):
                     if self._may_be_lost(id) and await self._is_taken(id, pool, name):
                         await self._let_go(pool, name)
 
     async def _is_taken(self, id: str | None, pool: str, name: str) -> bool:
-        """Whether the document of another member's container names this very volume, or the pool says that it is lost.
-        One without a document may have lost that alone, and go on here (lxd-node adopt)."""
+        """Return whether another member has taken over a shared volume.
+
+        That is so if another member's container record names the volume, or the pool reports that this host lost it. A
+        missing record alone is not enough: the container may keep running here until `lxd-node adopt` recovers it.
+        """
         container = self._node.store.view().get(CONTAINERS, id) if id else None
         is_named = container is not None and (container.pool, container.name) == (pool, name)
         return is_named or await self._storage.shared.has_lost(pool, name)
 
     def _may_be_lost(self, id: str | None) -> bool:
-        """Whether a container is none of this member's, and did not just move away in the usual way."""
+        """Return whether a container does not belong to this member and did not just leave by a normal move."""
         container = self._node.store.view().get(CONTAINERS, id) if id else None
         if container is None:
             return True
@@ -67,7 +82,7 @@ class ContainerChanges:
         return is_elsewhere and id not in self._node.notes.names(MOVES)
 
     async def _let_go(self, pool: str, name: str) -> None:
-        logger.warning("another member has taken over a container of this one", container=name)
+        logger.warning("stopping container that another member has taken over", container=name)
         await self._containers.runner.end(name)
         left = Container(name=name, member=self._node.member, pool=pool)
         await self._containers.data.leave(left, self._storage.shared.snapshots(pool, name))

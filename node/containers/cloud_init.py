@@ -15,7 +15,7 @@ from lxdnode.node.store.documents import Draft, View
 
 INSTANCE_ID = "volatile.cloud-init.instance-id"
 BATCH = 100
-"""The containers that get a new ID in one transaction, whose size is limited."""
+"""Maximum number of containers that get a new instance ID per transaction, since transaction size is limited."""
 _KEYS = tuple(
     f"{prefix}.{name}" for prefix in ("cloud-init", "user") for name in ("network-config", "user-data", "vendor-data")
 )
@@ -24,12 +24,15 @@ Devices = Mapping[str, Mapping[str, str]]
 
 
 def new_id() -> dict[str, str]:
-    """Return the volatile key with a new instance ID."""
+    """Return the volatile key with a new cloud-init instance ID."""
     return {INSTANCE_ID: str(uuid.uuid4())}
 
 
 def instance_id(container: Expanded) -> str:
-    """Return the instance ID. A container from before the key existed keeps its name, so cloud-init does not rerun."""
+    """Return a container's cloud-init instance ID.
+
+    Containers created before the key existed use their name, so that cloud-init does not run again.
+    """
     return container.config.get(INSTANCE_ID) or container.name
 
 

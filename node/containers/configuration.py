@@ -1,7 +1,7 @@
-"""What the name, the configuration and the devices of a container may be, alone and together with its profiles.
+"""Validate container names, configuration and devices, both alone and expanded with profiles.
 
-Owns the words for what does not fit, and that keys of newer servers are kept; refuses to write anything
-(`rules.py` does)."""
+Unsupported keys that a container brought from a newer server are preserved.
+"""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -37,11 +37,15 @@ _NO_POOL = "The container's root device is missing the pool property."
 def validated(
     view: View, config: Config, devices: Devices, profiles: list[Any], was: Local, pools: Path | None
 ) -> tuple[Config, Devices]:
-    """The expanded maps, after the local and the expanded ones were validated, and that the pools which disks name are
-    there. NodeError with LXD's words.
+    """Validate a container's local and expanded configuration, and return the expanded config and devices.
 
-    Unsupported keys are refused unless they are in `was`, the configuration that the container had before or was
-    imported with. `unsupported.py` decides whether it may start with them."""
+    Also checks that the pools named by disk devices exist. Unsupported keys are rejected unless they are in `was`, the
+    configuration that the container had before or was imported with. Whether it may start with them is checked
+    separately.
+
+    Raises:
+        NodeError: Validation failed. Messages match LXD's.
+    """
     try:
         validate_config(_judged(CONTAINER_KEYS.known(config), config, was[0]))
         validate_devices(without_kept_keys(devices, was[1]))
@@ -63,19 +67,29 @@ def _judged(known: Mapping[str, str], config: Config, was: Config) -> Config:
 
 
 def check_name(name: str, words: str = "Container name isn't a valid hostname.") -> None:
-    """1 to 63 letters, digits and `-`, beginning with a letter and not ending in `-`. NodeError with `words`."""
+    """Check that a container name is a valid hostname.
+
+    It must be 1 to 63 letters, digits or hyphens, start with a letter and not end with a hyphen.
+
+    Raises:
+        NodeError: The name is invalid. The message is `words`.
+    """
     if not _NAME.fullmatch(name):
         raise NodeError(words)
 
 
 def refuse_snapshot(name: str) -> None:
-    """Invalid for a name with a slash, which only snapshots have."""
+    """Raise Invalid if a container name contains a slash, which is reserved for snapshots."""
     if "/" in name:
         raise Invalid("Invalid container name: '/' is reserved for snapshots")
 
 
 def find_requested(view: View, names: list[str]) -> list[tuple[str, Profile]]:
-    """(id, record) of each profile that a new container names, in its order. Invalid with LXD's words."""
+    """Return (ID, record) for each profile requested for a new container, in order.
+
+    Raises:
+        Invalid: A profile is listed twice or does not exist.
+    """
     if len(set(names)) != len(names):
         raise Invalid("Duplicate profile found in request")
     found = []
@@ -88,7 +102,11 @@ def find_requested(view: View, names: list[str]) -> list[tuple[str, Profile]]:
 
 
 def find_profiles(view: View, profiles: list[str]) -> list[Any]:
-    """(id, record) of each profile that a container is to have by a change. NodeError with LXD's words."""
+    """Return (ID, record) for each profile requested in a container update, in order.
+
+    Raises:
+        NodeError: A profile is listed twice or does not exist.
+    """
     for name in profiles:
         if view.find("profile", name) is None:
             raise NodeError(f"Profile doesn't exist: {name}")
@@ -96,7 +114,7 @@ def find_profiles(view: View, profiles: list[str]) -> list[Any]:
 
 
 def check_any_pool(view: View) -> None:
-    """Invalid with LXD's words when there is no pool for a container to be on."""
+    """Raise Invalid if no storage pool exists."""
     if not view.documents(POOLS.name, ""):
         raise Invalid("No storage pool found. Please create a new storage pool.")
 
@@ -109,8 +127,13 @@ def _check_pool(view: View, name: str) -> None:
 
 
 def check_addresses(view: View, member: int, devices: Devices, old: Devices) -> None:
-    """NodeError with LXD's words for a static address that is new and not in the subnet of its network, or another nic
-    of the container has it: this one would get none, or a random one."""
+    """Validate the static IP addresses of new or changed NICs.
+
+    With a bad address, the NIC would get no address or a random one.
+
+    Raises:
+        NodeError: An address is outside its network's subnet or is used by another NIC of the container.
+    """
     given = [(nic["parent"], nic[key]) for _, nic, key in _static(devices)]
     for name, nic, key in _static({name: device for name, device in devices.items() if device != old.get(name)}):
         words = _misplaced(view, member, nic, key) or _unserved(view, member, nic, key)
@@ -134,14 +157,14 @@ def unserved_addresses(view: View, found: Expanded) -> list[str]:
 
 
 def _static(devices: Devices) -> Iterator[tuple[str, Device, str]]:
-    """(name, device, key) of each static address in a bridge."""
+    """Yield (device name, device, config key) for each static IP address of a bridged NIC."""
     for name, nic in ((name, wired(device)) for name, device in devices.items()):
         if nic["type"] == "nic" and nic.get("nictype") == "bridged":
             yield from ((name, nic, key) for key in ("ipv4.address", "ipv6.address") if is_set(nic, key))
 
 
 def _misplaced(view: View, member: int, nic: Device, key: str) -> str:
-    """What is wrong with a static address that is not in the subnet of its network; "" when nothing is."""
+    """Return an error message if a static address is outside its subnet or is the bridge's own, otherwise ""."""
     id = network_rules.find_id(view, nic["parent"])
     network = view.get(NETWORKS, id) if id else None
     subnet = network.whole(member).get(key, "") if network else ""
@@ -173,7 +196,7 @@ def _unserved(view: View, member: int, nic: Device, key: str) -> str:
 
 
 def pool_of(devices: Devices) -> str:
-    """The pool of the root disk."""
+    """Return the name of the root disk's storage pool."""
     pool = root_disk(devices)[1].get("pool", "")
     if not pool:
         raise NodeError(_NO_POOL)
@@ -183,7 +206,7 @@ def pool_of(devices: Devices) -> str:
 def check_reliance(
     old: Mapping[str, Mapping[str, str]], new: Mapping[str, Mapping[str, str]], profiles: list[Any]
 ) -> None:
-    """A container that gives up its own root disk must get exactly one from its profiles."""
+    """Check that a container whose local root disk is removed inherits exactly one from its profiles."""
     if not any(map(is_root, old.values())) or any(map(is_root, new.values())):
         return
     inherited = sum(map(is_root, overlay(profiles, {}, new)[1].values()))
@@ -193,7 +216,7 @@ def check_reliance(
 
 
 def check_root_disk(old: Container, devices: Devices, local: Mapping[str, Mapping[str, str]]) -> None:
-    """The pool of a root disk never changes."""
+    """Check that an update does not change the storage pool of the root disk."""
     name, root = root_disk(devices)
     if root.get("pool") == old.pool:
         return

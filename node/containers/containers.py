@@ -1,6 +1,4 @@
-"""The containers of this member, with all that is done with them.
-
-Owns what a start of the daemon does for them, and in which order; the work itself is in the parts."""
+"""Entry point to the container services of this member, and their order at daemon startup."""
 
 from functools import partial
 
@@ -30,8 +28,11 @@ from lxdnode.node.store.documents import Draft, View
 
 
 class Containers(Lifecycle):
-    """They are made, changed, started and ended by the methods of `Lifecycle`, which this is; a part does all else.
-    Methods raise NodeError with LXD's words, or DriverError with the host's."""
+    """Manager for the containers on this member.
+
+    Create, update, start and stop are inherited from `Lifecycle`. Snapshots, backups, moves and migrations are
+    attributes. Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
+    """
 
     def __init__(self, node: Node, storage: Storage, networks: Networks, images: Images) -> None:
         super().__init__(node, storage, networks, images)
@@ -52,17 +53,20 @@ class Containers(Lifecycle):
         serve_guest: Handler,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Looks after the containers until cancelled; the API may make and change some once this has started.
+        """Supervise containers until cancelled. Reports readiness once the API may create and update containers.
 
-        `recorded`: the cluster knows of this start. What a daemon of before has begun is finished or undone then, since
-        that takes a quorum. Until then all other containers start and stop as ever. `serve_guest`: see `Runner.run`."""
+        Args:
+            recorded: Set once this daemon start is recorded in the cluster database. Crash recovery needs quorum, so it
+                waits for this. Containers that need no recovery can start and stop before then.
+            serve_guest: Handler for devlxd connections.
+        """
         takeover, began_alone = self.runner.takeover, not recorded.is_set()
         async with trio.open_nursery() as nursery:
             await nursery.start(self.runner.run, serve_guest)
             held = None if recorded.is_set() else unfinished(self._node.notes)
             if held is not None:
                 self.boot.may_start.set()
-                if not self._node.log.is_removed:  # Else its containers may run elsewhere by now.
+                if not self._node.log.is_removed:  # The containers of a removed member may be running elsewhere by now.
                     nursery.start_soon(self.boot.start_due, lambda id: id not in held)
                 await recorded.wait()
             if began_alone:
@@ -88,7 +92,7 @@ class Containers(Lifecycle):
             self._finish_data,
             self.renames.finish,
         ):
-            with left_work():  # Its notes may be unreadable.
+            with left_work():  # The intent records may be unreadable.
                 await finish()
 
     async def _finish_data(self) -> None:
@@ -99,30 +103,32 @@ class Containers(Lifecycle):
                 self.runner.maas.follow(found)
 
     def reconcilers(self) -> list[Reconciler]:
-        """Bring changes of containers and profiles to what runs here."""
+        """Return the reconcilers that apply container and profile changes to running containers."""
         return [self._changes.reconciler(), self.profile_changes.reconciler()]
 
     def check_removable(self, view: View, number: int) -> None:
-        """NodeError with LXD's words when a member has containers."""
+        """Raise NodeError if a member that is about to be removed still has containers."""
         if held := sorted(one.name for _, one in view.all(CONTAINERS) if one.member == number):
             raise NodeError(f"node still has the following containers: {', '.join(held)}")
 
     def remove_member(self, draft: Draft, number: int) -> None:
-        """Deletes the containers of a member that is removed by force: their data went with it."""
+        """Delete the container records of a forcibly removed member, whose data is lost with it."""
         for id, container in draft.all(CONTAINERS):
             if container.member == number:
                 rules.forget(draft, id)
 
     def keep_unknown(self, view: View) -> None:
-        """Has the data stay of containers that were being made or moved and of which the documents of `view`, which
-        are about to be this member's, say nothing: whoever ended that work would take them for deleted."""
+        """Drop creation and move intents of containers that are missing from `view`, the incoming database.
+
+        Otherwise crash recovery would treat those containers as deleted and remove their volumes.
+        """
         for kind in (MOVES, VOLUMES):
             for id in self._node.notes.names(kind):
                 if view.get(CONTAINERS, id) is None:
                     self._node.notes.delete(kind, id, durably=True)
 
     def give_up(self, before: View) -> None:
-        """Frees what others keep for the containers of members that were there `before`, and were lost since."""
+        """Release the MAAS resources of other members' containers that existed in `before` and have been deleted since."""
         view = self._node.store.view()
         for id, container in before.all(CONTAINERS):
             if container.member != self._node.member and view.get(CONTAINERS, id) is None:

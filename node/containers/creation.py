@@ -1,8 +1,8 @@
-"""A new container as a client asks for it: on which member, of what, and with which configuration (spec/containers.md
-2 and 9, spec/clustering.md 6).
+"""Resolve a container creation request into a target member, a source and a configuration.
 
-Owns LXD's words for a wrong request, and what a container inherits from what it is made of; leaves the making to
-`lifecycle.py`, and the way to another member to `api/forward.py`."""
+This module validates the request with LXD's error messages and works out what the container inherits from its source.
+It does not create the container or forward the request.
+"""
 
 import secrets
 import uuid
@@ -50,7 +50,7 @@ turtle viper walrus wasp weasel whale wolf wombat worm wren yak zebra
 
 
 class AskedSource(Protocol):
-    """The `source` of a request."""
+    """The `source` field of a container creation request."""
 
     type: str
     mode: str
@@ -68,7 +68,12 @@ class AskedSource(Protocol):
 
 
 class Asked(Protocol):
-    """A request for a container. `instance_type`: a size; `profiles` None means the default one."""
+    """A container creation request.
+
+    Attributes:
+        instance_type: Size preset, such as `c2-m4`.
+        profiles: Profile names, or None for the default.
+    """
 
     name: str
     architecture: str
@@ -82,12 +87,17 @@ class Asked(Protocol):
 
     @property
     def source(self) -> AskedSource:
-        """What it is made of."""
+        """Source from which the container is created."""
 
 
 def member_for(view: View, node: Node, asked: Asked, target: str, forwarded: bool) -> int:
-    """The number of the member that makes it: a copy is made where its source is, unless a `target` is named. NodeError
-    when it can be made nowhere."""
+    """Return the ID of the member that should create the container.
+
+    A copy is created on its source's member unless `target` is given.
+
+    Raises:
+        NodeError: The container cannot be created on any member.
+    """
     configuration.refuse_snapshot(asked.name)
     configuration.check_any_pool(view)
     if asked.source.type == "copy" and not target and not forwarded:
@@ -96,9 +106,15 @@ def member_for(view: View, node: Node, asked: Asked, target: str, forwarded: boo
 
 
 def choose_member(view: View, node: Node, target: str, forwarded: bool) -> int:
-    """The number of the member: the one named `target`, else the one with the fewest containers and snapshots (pending
-    ones count) of those that were heard just now, or at least count as online. A request that another member sent here
-    stays here. NodeError for an unknown target."""
+    """Return the ID of the member on which to place a new container.
+
+    This is `target` if given, or this member if the request was forwarded to it. Otherwise it is the member with the
+    fewest containers and snapshots, including pending ones. Currently reachable members are preferred over those that
+    merely count as online.
+
+    Raises:
+        NodeError: The target member does not exist.
+    """
     if target:
         return member_rules.targeted(view, target)
     if forwarded:
@@ -115,7 +131,11 @@ def choose_member(view: View, node: Node, target: str, forwarded: bool) -> int:
 
 
 def decide(view: View, node: Node, asked: Asked) -> tuple[rules.Wanted, Origin]:
-    """What it is to be, and what it is made of. NodeError with LXD's words."""
+    """Resolve a creation request into the new container's specification and its source.
+
+    Raises:
+        NodeError: The request is invalid. Messages match LXD's.
+    """
     _check_state(asked)
     origin = _find_origin(view, node, asked.source)
     size = sizes.limits(asked.instance_type) if asked.instance_type else {}
@@ -143,7 +163,7 @@ async def create(
     operation: Operation,
     author: str,
 ) -> str:
-    """Makes it, of an image that is downloaded before if need be; returns its id."""
+    """Create a container, first downloading its image if necessary, and return its ID."""
     if isinstance(origin, RemoteImage):
         with interruptible():
             report = operation.progress("download_progress")
@@ -156,7 +176,7 @@ async def create(
 
 
 def _check_state(asked: Asked) -> None:
-    """The state of processes goes with a container of the same name only. Invalid with LXD's words."""
+    """Raise Invalid if a stateful copy would have a different name than its source."""
     copied = asked.source.source
     if asked.source.type == "copy" and asked.stateful and asked.name != copied.partition("/")[0]:
         raise Invalid(
@@ -172,7 +192,13 @@ def _architecture(name: str) -> str:
 
 
 def _find_origin(view: View, node: Node, asked: AskedSource) -> Origin:
-    """The origin that a request names. Invalid, NotFound or NotImplementedHere with LXD's words."""
+    """Resolve the `source` field of a creation request.
+
+    Raises:
+        Invalid: The source is malformed.
+        NotFound: The source image or container does not exist.
+        NotImplementedHere: The migration mode is not supported.
+    """
     if asked.type == "none":
         return Origin()
     if asked.type == "image":
@@ -188,7 +214,7 @@ def _find_origin(view: View, node: Node, asked: AskedSource) -> Origin:
 
 
 def _named_image(view: View, asked: AskedSource) -> Origin:
-    """An image of this cluster, or of another server."""
+    """Resolve an image source to a local or remote image."""
     if not asked.server:
         return _image(view, _fingerprint(view, asked))
     if not (asked.fingerprint or asked.alias):
@@ -197,7 +223,11 @@ def _named_image(view: View, asked: AskedSource) -> Origin:
 
 
 def _image(view: View, fingerprint: str) -> Image:
-    """The origin that an image of this cluster is, by the beginning of its fingerprint. NotFound."""
+    """Return the container source for a local image, given a fingerprint prefix.
+
+    Raises:
+        NotFound: No image matches.
+    """
     fingerprint, image = image_rules.find(view, fingerprint)
     config = {f"image.{key}": value for key, value in image.properties.items() if key}
     config |= {"volatile.base_image": fingerprint}
@@ -205,7 +235,7 @@ def _image(view: View, fingerprint: str) -> Image:
 
 
 def _fingerprint(view: View, asked: AskedSource) -> str:
-    """Fingerprint before alias before properties; of several images with the properties the newest."""
+    """Select a local image by fingerprint, else by alias, else as the newest one with the requested properties."""
     if asked.fingerprint:
         return asked.fingerprint
     if asked.alias:
@@ -224,7 +254,12 @@ def _fingerprint(view: View, asked: AskedSource) -> str:
 
 
 def _holder(view: View, asked: AskedSource) -> int:
-    """The number of the member that has what is copied. Invalid, NotFound."""
+    """Return the ID of the member that holds the source container of a copy.
+
+    Raises:
+        Invalid: No source is named.
+        NotFound: The source container does not exist.
+    """
     return rules.owner(view, _container_name(asked))
 
 
@@ -276,7 +311,7 @@ def _is_copied(key: str) -> bool:
 
 
 def draw_name(is_taken: Callable[[str], bool]) -> str:
-    """Two random words that nobody bears yet."""
+    """Generate an unused two-word container name."""
     for _ in range(_ATTEMPTS):
         name = f"{secrets.choice(_FIRST.split())}-{secrets.choice(_SECOND.split())}"
         if not is_taken(name):
@@ -285,5 +320,5 @@ def draw_name(is_taken: Callable[[str], bool]) -> str:
 
 
 def new_id() -> str:
-    """The id of a container that is about to be made."""
+    """Generate the ID for a new container."""
     return str(uuid.uuid4())

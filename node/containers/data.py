@@ -1,7 +1,8 @@
-"""What a container has on this host's disk: its volume, its link, its logs.
+"""Manage a container's local data: its root volume, symlink and logs.
 
-Owns the intents that a daemon which comes back after a crash finishes or undoes (node/DESIGN.md, "Notes and intents");
-refuses to touch documents."""
+Each change writes an intent record first, so that it can be completed or rolled back after a crash. This module does
+not write to the database.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
@@ -32,12 +33,15 @@ from lxdnode.node.storage.storage import Storage
 
 
 def root_size(found: Expanded) -> str:
-    """What the root disk of a container is limited to, as its device says; "" for nothing."""
+    """Return the `size` of a container's root disk device, or "" if it is unlimited."""
     return root_disk(found.devices)[1].get("size", "")
 
 
 class Data:
-    """The data of this member's containers. Methods raise DriverError or NodeError, and can be repeated."""
+    """Root volumes and related local data of this member's containers.
+
+    Methods are safe to retry, and raise DriverError or NodeError.
+    """
 
     def __init__(self, node: Node, storage: Storage, runner: Runner) -> None:
         self._node = node
@@ -45,21 +49,24 @@ class Data:
         self._runner = runner
 
     def forget_intent(self, id: str) -> None:
-        """The work that was noted has ended, well or taken back."""
+        """Delete a container's volume intent record after the work has completed or been rolled back."""
         self._node.notes.delete(VOLUMES, id)
 
     async def make(self, found: Expanded, origin: Origin) -> tuple[Snapshot, ...]:
-        """Makes the root volume, from an image, from another container, or empty; returns the snapshots that came
-        along. `forget_intent` follows.
+        """Create a container's root volume from its source, and return the snapshots created with it.
 
-        NodeError when there is one already: data that no document knows are nobody's to remove (node/DESIGN.md, "Notes
-        and intents")."""
+        The caller must call `forget_intent` afterwards.
+
+        Raises:
+            NodeError: An orphaned volume with this name exists. Orphaned volumes are never deleted automatically.
+        """
         container = found.container
         volume = Volume(Kind.CONTAINER, found.name)
         driver = self._storage.driver(container.pool)
         if await driver.has_volume(volume):
             raise NodeError(
-                f"Data of an unknown container {found.name} are in the way: move {driver.place(volume)} away"
+                f"Cannot create container {found.name}: an orphaned volume with that name exists. Move "
+                f"{driver.place(volume)} away"
             )
         with interruptible():
             came = await _snapshots(origin, container.pool)
@@ -70,12 +77,13 @@ class Data:
         if (paths := self._runner.paths(found.name)).logs.exists():
             await trio.to_thread.run_sync(paths.forget_logs)
         async with Undo() as undo:
-            undo.add("remove the intent", self.forget_intent, found.id)
+            undo.add("delete the intent record", self.forget_intent, found.id)
             undo.add(f"remove {volume}", self.remove, container, snapshots)
-            # An image may be unpacked into a cached volume first, which takes transactions and serves others too.
+            # An image may first be unpacked into a cached volume, which commits transactions and is shared with other
+            # containers.
             with nullcontext() if isinstance(origin, source.Image) else interruptible():
                 await self._fill(found, origin)
-            if root_size(found):  # A new volume has no limit that would have to be lifted.
+            if root_size(found):  # A new volume has no quota that would need to be cleared.
                 await self.limit(found)
         return came
 
@@ -101,7 +109,7 @@ class Data:
                 await tree.sync_names(path)
 
     async def _copy(self, pool: str, name: str, size: str, origin: source.Copy) -> None:
-        """Copies a container with its snapshots, perhaps into another pool."""
+        """Copy a container's volume and snapshots, possibly into another pool."""
         snapshots = [snapshot.name for snapshot in origin.snapshots]
         async with self._node.locks.hold(origin.id, "copy"):
             copied = intents.readable(self._node, origin.id)
@@ -121,13 +129,15 @@ class Data:
 
     @contextmanager
     def resizing(self, found: Expanded, wanted: Mapping[str, Any]) -> Iterator[None]:
-        """Notes during the block that a root disk may get another size, if the fields that are `wanted` can change it:
-        the document says it before the disk has it."""
+        """Keep a resize intent record during the block if the update in `wanted` can change the root disk size.
+
+        The database is updated before the volume, so a crash in between needs recovery.
+        """
         if (wanted["devices"], wanted["profiles"]) == (found.container.devices, found.profiles):
             yield
             return
-        if self.is_half_renamed(found.id):  # It has one note.
-            raise NodeError("A rename of the container was broken off: start or rename it, which takes that back")
+        if self.is_half_renamed(found.id):  # A container has only one volume intent record.
+            raise NodeError("A previous rename was interrupted. Start or rename the container to roll it back")
         self._node.notes.put(VOLUMES, found.id, VolumeWork("resize", found.container.pool, found.name))
         try:
             yield
@@ -135,30 +145,29 @@ class Data:
             self.forget_intent(found.id)
 
     async def limit(self, found: Expanded) -> None:
-        """Limits a root disk to the size that its device says."""
+        """Apply the `size` of a container's root disk device as the volume's quota."""
         await self.set_quota(found.container, root_size(found))
 
     async def set_quota(self, container: Container, size: str) -> None:
-        """Limits the root disk, where the driver can; elsewhere the size is a wish (spec/storage.md)."""
+        """Set the root volume's quota. The size is not enforced if the storage driver has no quota support."""
         driver = self._storage.driver(container.pool)
         if driver.capabilities.quotas:
             await driver.set_quota(Volume(Kind.CONTAINER, container.name, container.volume), parse_size(size))
 
     async def remove(self, container: Container, snapshots: Iterable[str] = ()) -> None:
-        """Removes what a container has on this host, with the snapshots of these names, but its logs, which stay for a
-        while."""
+        """Delete a container's local data and the named snapshots. Its logs are kept until they expire."""
         await self._storage.delete_container(container.pool, container.name, snapshots)
         await trio.to_thread.run_sync(self._runner.forget, container.name)
 
     async def take(self, container: Container, snapshots: Iterable[str]) -> None:
-        """Has here what a container has in a pool that all members see, and that another one had in use."""
+        """Activate on this host the volumes of a container in a shared pool that another member was using."""
         storage, pool, name = self._storage, container.pool, container.name
         await storage.shared.take(pool, name, snapshots)
         storage.link(name, storage.container_path(pool, name))
         storage.snapshots.link(pool, name)
 
     async def leave(self, container: Container, snapshots: Iterable[str]) -> None:
-        """As `remove`, for a container that another member has by now: volumes that both see stay."""
+        """Remove the local data of a container that now belongs to another member. Volumes in a shared pool are kept."""
         if self._storage.shared.has(container.pool):
             await self._storage.shared.release(container.pool, container.name, snapshots)
             self._storage.unlink(container.name)
@@ -168,37 +177,39 @@ class Data:
             await self.remove(container, snapshots)
 
     async def remove_all(self, id: str, container: Container) -> None:
-        """Removes what a container has on this host, with all its snapshots and backups."""
+        """Delete a container's local data, including all snapshots and backups."""
         remove_backups(self._node.directory, [backup for backup, _ in self._node.store.view().all(BACKUPS, id)])
         await self.remove(container, self.snapshots(id))
         self._runner.owners.forget(id)
 
     async def copy_to_pool(self, found: Expanded, pool: str, snapshots: Iterable[str]) -> None:
-        """Copies what a stopped container has in its pool into another one, with the snapshots of these names."""
+        """Copy a stopped container's volume and the named snapshots to another pool."""
         container, size = found.container, root_size(found)
         await self._storage.copy_container(pool, found.name, container, list(snapshots), size)
         await self.set_quota(msgspec.structs.replace(container, pool=pool), size or "0")
 
     async def secure(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
-        """Has on the disk what a container has in a pool, before it is removed where it was: a power cut would take
-        both."""
+        """Flush a container's volumes to disk before the source is deleted, so a power loss cannot lose both copies."""
         storage = self._storage
         async with storage.snapshots.mounted(pool, name, snapshots) as paths:
             await tree.sync(storage.container_path(pool, name), *paths.values())
 
     async def leave_pool(self, pool: str, name: str, snapshots: Iterable[str], container: Container) -> None:
-        """Removes what a container has, or had under a former `name`, in a pool in which it is not."""
+        """Delete the volumes named `name` from a pool that the container is not in, and restore its symlinks."""
         await self._storage.delete_container(pool, name, snapshots)
         self._storage.link(container.name, self._storage.container_path(container.pool, container.name))
         self._storage.snapshots.link(container.pool, container.name)
 
     def snapshots(self, id: str) -> list[str]:
-        """The names of a container's snapshots, whatever their phase, oldest first."""
+        """Return the names of a container's snapshots in any phase, oldest first."""
         found = (snapshot for _, snapshot in self._node.store.view().all(SNAPSHOTS, id))
         return [snapshot.name for snapshot in sorted(found, key=lambda snapshot: snapshot.created_at)]
 
     async def rename(self, id: str, pool: str, old: str, new: str) -> None:
-        """Renames volumes and logs; nothing when they bear the new name already. `forget_intent` follows."""
+        """Rename a container's volumes and logs, unless they already have the new name.
+
+        The caller must call `forget_intent` afterwards.
+        """
         self._node.notes.put(VOLUMES, id, VolumeWork("rename", pool, old, new))
         await self._storage.rename_container(pool, old, new)
         for snapshot in self.snapshots(id):
@@ -206,18 +217,21 @@ class Data:
         await trio.to_thread.run_sync(self._runner.rename, old, new)
 
     def is_half_renamed(self, id: str) -> bool:
-        """Whether a rename has its note."""
+        """Return whether a container has an intent record for an unfinished rename."""
         intent = self._node.notes.get(VOLUMES, id, VolumeWork)
         return intent is not None and intent.work == "rename"
 
     async def finish_rename(self, id: str) -> None:
-        """Has volumes and logs bear the name that the document says. The note of a rename stays until they do."""
+        """Recover an interrupted rename by giving the volumes and logs the name in the database.
+
+        The intent record is kept until this succeeds.
+        """
         if (intent := self._node.notes.get(VOLUMES, id, VolumeWork)) and intent.work == "rename":
             await self._finish_intent(id, intent, self._node.store.view().get(CONTAINERS, id))
             self.forget_intent(id)
 
     async def finish_snapshot_rename(self, id: str) -> None:
-        """The same for the volume of a snapshot, by its id."""
+        """Recover an interrupted snapshot rename by giving the snapshot volume the name in the database."""
         intent = self._node.notes.get(intents.SNAPSHOTS, id, SnapshotWork)
         if intent is None or intent.work != "rename":
             return
@@ -231,8 +245,13 @@ class Data:
         self._node.notes.delete(intents.SNAPSHOTS, id, durably=True)
 
     async def finish(self) -> list[str]:
-        """Undoes creations and finishes renames, deletions and new sizes that a daemon of before did not end; returns
-        the ids of the containers whose documents are to go."""
+        """Recover volume operations that a daemon crash interrupted.
+
+        Creations are rolled back. Renames, deletions and resizes are completed.
+
+        Returns:
+            The IDs of the containers whose records must now be deleted.
+        """
         view = self._node.store.view()
         for id, intent in list(self._node.notes.all(VOLUMES, VolumeWork)):
             with left_work(container=id):
@@ -244,7 +263,8 @@ class Data:
             if container.phase == "deleting":
                 with left_work(container=id):
                     async with self._node.locks.hold(id, "delete"):
-                        if self._node.store.view().get(CONTAINERS, id):  # Else a client has, and the name is free.
+                        # Otherwise a client has deleted it, and the name may have been reused.
+                        if self._node.store.view().get(CONTAINERS, id):
                             await self.remove_all(id, container)
                             gone.append(id)
         return gone
@@ -261,7 +281,10 @@ class Data:
             await self.limit(expand(self._node.store.view(), id))
 
     def _is_claimed(self, id: str, pool: str, name: str) -> bool:
-        """Whether the volume of a name may be another container's: the old one is free once a rename is committed."""
+        """Return whether a volume name may belong to another container.
+
+        The old name can be reused as soon as a rename is committed.
+        """
         view = self._node.store.view()
         other = names.bearer(view, name)
         bearer = view.get(CONTAINERS, other) if other and other != id else None
@@ -270,14 +293,14 @@ class Data:
         return bearer.member == self._node.member or self._storage.shared.has(pool)
 
     async def _remove_unless_named(self, id: str, intent: VolumeWork) -> None:
-        """Removes what a creation began, unless the name has gone to another container meanwhile."""
+        """Delete the volumes of an interrupted creation, unless another container has taken the name since."""
         if names.bearer(self._node.store.view(), intent.name) in (None, id):
             made = Container(name=intent.name, member=self._node.member, pool=intent.pool)
             await self.remove(made, intent.snapshots)
 
 
 async def _snapshots(origin: Origin, pool: str) -> tuple[Snapshot, ...]:
-    """Those that come along."""
+    """Return the snapshots that are created together with the container from its source."""
     match origin:
         case source.Migration():
             return await origin.sink.meet(pool)

@@ -1,6 +1,7 @@
-"""Which tree and which owners the files of a container have now, running or stopped.
+"""Select the root directory and ID map through which a running or stopped container's files are accessed.
 
-Owns that choice; refuses to open anything itself (`drivers/runtime/files.py` does, confined)."""
+Path resolution inside that root is confined by the runtime driver.
+"""
 
 from lxdnode.drivers.host.idmap import decode
 from lxdnode.drivers.runtime.files import Root
@@ -12,8 +13,11 @@ from lxdnode.node.node import Node
 
 
 def open_root(node: Node, runner: Runner, id: str) -> Root:
-    """The files of a container of this member: through its init, so that what it has mounted is seen, or its root file
-    system with the map that is on disk. Blocks; close it."""
+    """Open the root directory of a local container. This call blocks, and the caller must close the result.
+
+    A running container is accessed through its init process, so its mounts are visible. A stopped one is accessed
+    through its rootfs with the on-disk ID map.
+    """
     live = runner.live(id)
     if live is not None and live.running.alive:
         return root_of(live.running.init, idmap_of(live.running.init))
@@ -23,11 +27,20 @@ def open_root(node: Node, runner: Runner, id: str) -> Root:
 
 
 def check_kept(node: Node, runner: Runner, found: Expanded) -> None:
-    """NodeError when what is written into the files of a container, as it was `found`, may not come along where it
-    moves to. Of one that runs on, all that differs is sent later. Ask afterwards, and before: a change fails a move."""
+    """Check that a file written to a container cannot be lost to a concurrent move or deletion.
+
+    Writes to a container that keeps running during a move are safe, because the differences are sent later. Call this
+    after the write, and also before it, because a write can make a move fail.
+
+    Args:
+        found: The container as it was when the write began.
+
+    Raises:
+        NodeError: The container has been deleted, has moved or is moving.
+    """
     old, new, live = found.container, node.store.view().get(CONTAINERS, found.id), runner.live(found.id)
     if new is None or new.phase == "deleting":
         raise NodeError(f"Cannot write to container {found.name}: it has been deleted")
     has_stayed = (new.member, new.pool) == (old.member, old.pool)
     if not has_stayed or (new.phase == "moving" and (live is None or live.is_frozen)):
-        raise NodeError(f"Container {found.name} is on its way to another place: write this again once it is there")
+        raise NodeError(f"Cannot write to container {found.name}: it is being moved. Retry after the move has finished")

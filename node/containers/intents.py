@@ -1,7 +1,9 @@
-"""Notes of work on the data of containers that was begun: a daemon that falls meanwhile leaves them, and the next one
-finishes or undoes what they say (node/DESIGN.md, "Notes and intents").
+"""Intent records for operations on container data.
 
-Owns their form; who does the work also ends it."""
+An intent record is a local file written before the work begins. After a crash, the next daemon process completes or
+rolls back the work that it describes. This module defines the formats. Recovery belongs to the module that does the
+work.
+"""
 
 from typing import Literal
 
@@ -14,11 +16,16 @@ from lxdnode.node.node import Node
 from lxdnode.node.store.documents import View
 
 VOLUMES, SHIFTS, CHECKPOINTS, SNAPSHOTS, MOVES = "containers", "owners", "checkpoints", "snapshots", "moves"
-"""The kinds of notes. All but those of snapshots bear the id of their container."""
+"""Kinds of intent records. Snapshot intents are keyed by snapshot ID, all others by container ID."""
 
 
 class VolumeWork(msgspec.Struct):
-    """`create`, `resize` or `rename` (to `new`) of a container's volume. `snapshots`: those that are made along."""
+    """Intent to `create`, `resize` or `rename` a container's root volume.
+
+    Attributes:
+        new: New name, for a rename.
+        snapshots: Snapshots that are created together with the volume.
+    """
 
     work: str
     pool: str
@@ -28,17 +35,26 @@ class VolumeWork(msgspec.Struct):
 
 
 class Checkpoint(msgspec.Struct):
-    """A state of processes that is being written. `ends`: all of it is on the disk, and the container ends next.
-    `folder`: where it lies, if that is not beside the container's files; it never stays there."""
+    """Intent record for a CRIU checkpoint that is being written.
+
+    Attributes:
+        ends: The checkpoint is completely on disk, and the container stops next.
+        folder: Temporary location of the checkpoint, if it is not in the container's volume.
+    """
 
     ends: bool = False
     folder: str = ""
 
 
 class SnapshotWork(msgspec.Struct):
-    """Work on the volumes of a snapshot, by its id. `names`: the old and the new one of a rename. `runs`: the container
-    of a restore is to start again; `start`: its files are as before or back, and that is left. `stateful`: it starts
-    with the processes of the snapshot."""
+    """Intent to rename or restore a snapshot, keyed by snapshot ID.
+
+    Attributes:
+        work: `start` means that a restore has completed or been rolled back, and only the restart remains.
+        names: Old and new name, for a rename.
+        runs: The container must be started again after the restore.
+        stateful: The container starts from the snapshot's checkpoint.
+    """
 
     work: Literal["rename", "restore", "start"]
     container: str
@@ -48,9 +64,14 @@ class SnapshotWork(msgspec.Struct):
 
 
 class Move(msgspec.Struct):
-    """Data of a container that are here, and that go when it is another member's in the end. On the `side` "take" that
-    one is away, and this member alone decides how it ends. On the `side` "pool" the container stays here, and moves
-    from `pool` to the pool `target`: its data go where it is not. `operation`: of whose move they came."""
+    """Intent record for a container move. The local data is deleted if the container ends up elsewhere.
+
+    Attributes:
+        side: Role of this member. With "take", the other member is offline and this one decides the outcome alone. With
+            "pool", the container stays on this member and moves from `pool` to `target`, and the unused copy is
+            deleted.
+        operation: ID of the move operation that brought the data.
+    """
 
     side: Literal["send", "receive", "take", "pool"]
     pool: str
@@ -62,14 +83,16 @@ class Move(msgspec.Struct):
 
 
 def unfinished(notes: Notes) -> set[str]:
-    """The ids of the containers with which a daemon of before has begun something that is not finished."""
+    """Return the IDs of the containers that have intent records left by a previous daemon process."""
     begun = {id for kind in (CHECKPOINTS, VOLUMES, MOVES, SHIFTS) for id in notes.names(kind)}
     return begun | {intent.container for _, intent in notes.all(SNAPSHOTS, SnapshotWork)}
 
 
 def forget_taken(notes: Notes, view: View, member: int) -> None:
-    """Drops the work on containers that another member has taken over while this one was away: their files have gone on
-    since. Moves and checkpoints stay, as their data lie on this host."""
+    """Drop the intents of containers that another member took over while this one was offline.
+
+    Their volumes have changed since. Move and checkpoint intents are kept, because their data is on this host.
+    """
     begun = [(kind, id, id) for kind in (VOLUMES, SHIFTS) for id in notes.names(kind)]
     begun += [(SNAPSHOTS, id, intent.container) for id, intent in notes.all(SNAPSHOTS, SnapshotWork)]
     for kind, name, id in begun:
@@ -78,22 +101,31 @@ def forget_taken(notes: Notes, view: View, member: int) -> None:
 
 
 def check_name_unused(notes: Notes, id: str, pool: str, name: str) -> None:
-    """NodeError when work on another container may still remove the volume of a name that the documents
-    have freed. The caller puts its own note before it waits."""
+    """Check that no unfinished work on another container can still delete the volume with this name.
+
+    The name may already be free in the database. The caller must write its own intent record before it next awaits.
+
+    Raises:
+        NodeError: Another container's intent record uses the name.
+    """
     for other in {*notes.names(VOLUMES), *notes.names(MOVES)}:
         work, move = notes.get(VOLUMES, other, VolumeWork), notes.get(MOVES, other, Move)
         used = [(work.pool, work.name), (work.pool, work.new)] if work else []
         used += [(move.pool, move.name), (move.target, move.name)] if move else []
         if other != id and (pool, name) in used:
-            raise NodeError(f"Name '{name}' is in use by unfinished work on another container: try again later")
+            raise NodeError(f"Name '{name}' is in use by an unfinished operation on another container. Try again later")
 
 
 def check_owners(notes: Notes, id: str) -> None:
-    """NodeError while a shift of a container's files is unfinished; for who holds it. Only the note knows that they are
-    not as the document says: no copy would have it, and no other member."""
+    """Raise NodeError if a UID/GID shift of a container's files was interrupted.
+
+    The caller must hold the container's lock. Only the local intent record shows that file ownership differs from the
+    database, so a copy or another member would not know.
+    """
     if id in notes.names(SHIFTS):
         raise NodeError(
-            "The owners of the container's files are half changed: start it, which finishes that, or restore a snapshot"
+            "A UID/GID shift of the container's files was interrupted. Start the container to complete it, "
+            "or restore a snapshot"
         )
 
 
@@ -117,9 +149,9 @@ def readable(node: Node, id: str) -> Container:
 
 
 def check_finished(notes: Notes, id: str) -> None:
-    """Unavailable for a container whose files may be half of something, which takes a quorum to finish."""
+    """Raise Unavailable if a container has an interrupted operation, whose recovery requires quorum."""
     if id in unfinished(notes):
         raise Unavailable(
-            "The daemon ended while it worked on this container, which can start once a majority of the cluster is "
-            "there and that work is finished: start the other members"
+            "An operation on this container was interrupted when the daemon stopped. Recovering it requires "
+            "cluster quorum. Start the other members before starting the container"
         )

@@ -1,7 +1,8 @@
-"""The containers of this member as operations see them: create, change, rename, delete, start, stop, freeze.
+"""Container lifecycle operations: create, update, rename, delete, start, stop and freeze.
 
-Owns the order of the work on one container (one action at a time) and its undo; refuses HTTP, and leaves running
-processes to `running/runner.py`, files and the intents of work on them to `data.py`, and documents to `rules.py`."""
+This module serializes the operations on each container and rolls them back on failure. It delegates processes to the
+runner, volumes to `Data`, and database writes to transaction functions.
+"""
 
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -35,22 +36,24 @@ from lxdnode.node.store.documents import Draft
 
 logger = structlog.get_logger(__name__)
 SCHEDULED = "scheduled snapshot"
-"""The scheduler's work. No client can foresee it, so other operations wait for it instead of failing at once."""
+"""Lock action of the snapshot scheduler. Clients cannot predict it, so other operations wait instead of failing."""
 _SCHEDULED_PATIENCE = 30.0
 _COPYING = {"snapshot", "copy", "backup", "migrate", "publish", SCHEDULED}
-"""Work that reads the files of a container, which may run meanwhile."""
+"""Lock actions that read a container's files while it may be running."""
 _WAITING = {"update", "delete a snapshot", "rename a snapshot"}
-"""Other work that waits for a quorum which has gone, while a container runs."""
+"""Other lock actions that can block on lost quorum while the container is running."""
 _LONG = _COPYING | {"move", "restore", "stop", "restart"}
-"""Work whose duration depends on the amount of data, on another server or on the guest."""
+"""Lock actions whose duration depends on the amount of data, on another server or on the guest."""
 _LOCK_PATIENCE = 10.0
 """Seconds that a short operation waits for a long one. Snapshots and copies of small containers end within it."""
 _STATE_CHANGES = {"start", "stop", "restart", "freeze", "unfreeze"}
 
 
 class Lifecycle:
-    """The lives of this member's containers. Methods raise NodeError with LXD's words, or DriverError with the
-    host's."""
+    """Lifecycle operations on this member's containers.
+
+    Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
+    """
 
     def __init__(self, node: Node, storage: Storage, networks: Networks, images: Images) -> None:
         self._node = node
@@ -60,27 +63,30 @@ class Lifecycle:
         self.data = Data(node, storage, self.runner)
         self.renames = Renames(node, self.runner, self.data)
         self.transfers = Transfers()
-        self._ending: dict[str, Live] = {}  # What ended by itself, until it runs again or stays down.
+        self._ending: dict[str, Live] = {}  # Containers that exited by themselves, until they restart or stay stopped.
 
     @property
     def host(self) -> rules.Host:
-        """This one, as documents of its containers need it."""
+        """The properties of this host that container transactions need."""
         return self.runner.host
 
-    # Documents
+    # Create, update, rename and delete
 
     async def create(self, id: str, wanted: rules.Wanted, origin: Origin, operation: str, author: str) -> None:
-        """Makes a container from an image, from another container, or empty. What was made is removed when it fails.
-        `operation`: the id of the one that it is for."""
+        """Create a container from its source, rolling everything back on failure.
+
+        Args:
+            operation: ID of the operation that creates the container.
+        """
         request = f"create container {wanted.name}"
         await self._node.until_ready()
         reserve = partial(rules.reserve, id=id, wanted=wanted, host=self.host, operation=operation)
         container = await self._node.store.transact(reserve, author=author, request=request, waits=True)
         async with self._node.locks.hold(id, "create"), Undo() as undo:
-            undo.add(f"forget container {wanted.name}", self.forget, id)
+            undo.add(f"delete the record of container {wanted.name}", self.forget, id)
             async with self.runner.maas.changing(None, self._get(id)):
                 snapshots = await self.data.make(self._get(id), origin)
-                undo.add("remove the intent", self.data.forget_intent, id)
+                undo.add("delete the intent record", self.data.forget_intent, id)
                 came = [snapshot.name for snapshot in snapshots]
                 undo.add(f"remove the volumes of {wanted.name}", self.data.remove, container, came)
                 point_of_no_return()
@@ -98,11 +104,11 @@ class Lifecycle:
             self.runner.look_after(self._record_use, origin.fingerprint)
 
     async def _record_use(self, image: str) -> None:
-        """No client waits for this: its failure changes nothing for anybody."""
+        """Update an image's last-used time in the background. A failure is only logged."""
         try:
             await self._images.note_use(image)
         except NodeError as error:
-            logger.warning("use not recorded", id=image, error=str(error))
+            logger.warning("failed to record image use", id=image, error=str(error))
 
     async def update(
         self,
@@ -111,8 +117,12 @@ class Lifecycle:
         check: Callable[[Expanded], None],
         change: Callable[[Expanded], Mapping[str, Any]],
     ) -> None:
-        """Changes a container, and applies to a running one what can be: `change` gives the fields of `rules.update`
-        from what the container is, after `check` has let it pass."""
+        """Update a container's configuration, and apply it live where possible.
+
+        Args:
+            check: Precondition on the current container. Raises to reject the update.
+            change: Computes the keyword arguments of `rules.update` from the current container.
+        """
 
         def write(draft: Draft) -> tuple[Expanded, Expanded]:
             old = expand(draft, id)
@@ -129,35 +139,36 @@ class Lifecycle:
                     await checks.check_next_start(self._node, self.runner, id)
                     async with self.runner.maas.changing(old, self._get(id)):
                         await self._apply(id, old)
-                except Exception:  # Whatever it is, the documents must not want what is not in force.
+                except Exception:  # After any failure, the database must not keep configuration that was not applied.
                     restore = partial(rules.restore, old=old, new=new, host=self.host)
-                    await store.insist(restore, author=author, request=f"take back an update of {name}")
+                    await store.insist(restore, author=author, request=f"roll back update of container {name}")
                     raise
 
     async def _check_raw(self, old: Expanded, change: Callable[[Expanded], Mapping[str, Any]]) -> None:
-        """NodeError when a change brings what no rule knows to be wrong: lines that liblxc does not take."""
+        """Raise NodeError if an update changes volatile keys illegally or sets a `raw.lxc` that liblxc rejects."""
         wanted = change(old)
         rules.check_volatile(old, wanted["config"])
         raw = wanted["config"].get("raw.lxc", "")
         if raw and raw != old.local.get("raw.lxc"):
-            rules.update(Draft(self._node.log.state), old.id, self.host, **wanted)  # What it refuses has better words.
+            # Dry run first: its error messages are clearer.
+            rules.update(Draft(self._node.log.state), old.id, self.host, **wanted)
             await checks.check_raw(self.runner, raw)
 
     async def rename(self, id: str, new: str, author: str) -> None:
-        """Gives a stopped container another name, its volume and logs along."""
+        """Rename a stopped container, along with its volume and logs."""
         await self._node.until_ready()
         async with self.exclusive(id, "rename"):
             await self.renames.rename(self._get(id), new, author)
 
     async def delete(self, id: str, author: str) -> None:
-        """Deletes a stopped container and all that belongs to it; one that is still coming comes no further."""
-        if not self.runner.found.is_set():  # It may run, with the report of its start still waiting.
+        """Delete a stopped container and everything that belongs to it, aborting any incoming migration."""
+        if not self.runner.found.is_set():  # It may be running although its start is not recorded yet.
             self._node.store.check_quorum()
             await self.runner.found.wait()
         if self.transfers.refuse(id):
             async with self._node.locks.hold(id, "delete"):
                 if self._node.store.view().get(CONTAINERS, id) is None:
-                    return  # Its creation has taken back what there was.
+                    return  # The aborted creation has already rolled everything back.
         async with self.exclusive(id, "delete"):
             if self.runner.live(id) is not None:
                 raise NodeError("container is running")
@@ -165,27 +176,31 @@ class Lifecycle:
 
     async def _delete(self, id: str, author: str, *, as_ephemeral: bool = False) -> None:
         def condemn(draft: Draft) -> None:
-            if as_ephemeral and not expand(draft, id).container.ephemeral:  # Old documents have said so.
-                raise NodeError("The container has stopped, and stays: it is not ephemeral any more")
+            if as_ephemeral and not expand(draft, id).container.ephemeral:  # The caller read a stale record.
+                raise NodeError("The container has stopped but was not deleted: it is no longer ephemeral")
             rules.condemn(draft, id)
 
         request = f"delete container {self.runner.reports.name(id)}"
-        condemn(Draft(self._node.log.state))  # For its refusals, before MAAS gives the addresses away.
+        condemn(Draft(self._node.log.state))  # Dry run, to fail before MAAS releases the addresses.
         async with self.runner.maas.changing(self._get(id), None):
             await self._node.store.transact(condemn, author=author, request=request, waits=True)
         await self.data.remove_all(id, self._get(id).container)
         await self.forget(id)
 
     async def _delete_ephemeral(self, id: str) -> None:
-        """Deletes a container that has stopped if it lives no longer than that; a protected one stays."""
+        """Delete a stopped container if it is ephemeral and not protected by `security.protection.delete`."""
         found = self._get(id)
         if found.container.ephemeral and not is_true(found.config.get("security.protection.delete")):
             await self._delete(id, f"member:{self._node.member}", as_ephemeral=True)
 
-    # Transitions
+    # State changes
 
     async def start(self, id: str, *, stateful: bool = False) -> None:
-        """Starts a container; `stateful`: with the processes that a stop has stored, which are forgotten otherwise."""
+        """Start a container.
+
+        Args:
+            stateful: Restore the checkpoint of a stateful stop. Otherwise the checkpoint is discarded.
+        """
         async with self.exclusive(id, "start"):
             if not self._node.ready.is_set():
                 check_finished(self._node.notes, id)
@@ -203,9 +218,13 @@ class Lifecycle:
         await self.runner.start(id, event="", stateful=True)
 
     async def stop(self, id: str, *, timeout: int = -1, force: bool = False, stateful: bool = False) -> None:
-        """Stops a container: at once with `force` or a timeout of 0, else cleanly within `timeout` seconds (-1: no
-        limit). A forced stop joins a clean one that waits, and ends a start that is held up.
-        `stateful`: the state of its processes is stored first, and they go on when it cannot be."""
+        """Stop a container, and delete it if it is ephemeral.
+
+        Args:
+            timeout: Seconds to wait for a clean shutdown. -1 means no limit, and 0 is the same as `force`.
+            force: Kill the container. This also completes a pending clean stop and aborts a blocked start.
+            stateful: Checkpoint the container first. It keeps running if the checkpoint fails.
+        """
         force = force or timeout == 0
         if force and await self._give_up_start(id):
             async with self._node.locks.hold(id, "stop"):
@@ -215,11 +234,11 @@ class Lifecycle:
             return
         live = self._require(id, "The container is already stopped")
         if stateful:
-            checkpoints.require("Unable to store the container's processes.")
+            checkpoints.require("Unable to checkpoint the container.")
         if force and self._node.locks.holder(id) == "stop":
             await live.running.kill()
             async with self._node.locks.hold(id, "stop"):
-                return  # The other one has reported it.
+                return  # The other stop operation has recorded the new state.
         lasting = _COPYING | _WAITING if self._node.log.status().missing else _COPYING
         if force and (self._node.locks.holder(id) in lasting or self.transfers.leaves(id)):
             await self._end_meanwhile(id, live)
@@ -238,14 +257,17 @@ class Lifecycle:
         return self.runner.found.is_set() and await self.runner.runtime.give_up(self.runner.reports.name(id))
 
     async def restart(self, id: str, *, timeout: int = -1, force: bool = False) -> None:
-        """Stops a container as `stop` does and starts it again, whoever does so when this daemon falls in between; an
-        ephemeral one survives."""
+        """Stop a container as `stop` does, and start it again.
+
+        If the daemon crashes in between, the next daemon process starts the container. An ephemeral container is not
+        deleted.
+        """
         force = force or timeout == 0
         live = self._require(id, "The container is already stopped")
         if live.is_frozen and not force:
             raise NodeError("container is not running")
         async with self.exclusive(id, "restart"):
-            self.runner.addresses.check_start(self._get(id))  # It runs on when it could not start again.
+            self.runner.addresses.check_start(self._get(id))  # Leave it running if it could not start again.
             unsupported.check_restrictions(self._get(id))
             await self._end(id, live, timeout, force, power="RUNNING")
             try:
@@ -256,9 +278,13 @@ class Lifecycle:
 
     @asynccontextmanager
     async def stopped(self, id: str, *, stateful: bool = False) -> AsyncIterator[None]:
-        """While a container that runs is killed for some work, after which it starts again; `stateful`: with the
-        processes whose state the work brings, also if it did not run. The caller excludes others; when the work fails
-        it stays stopped."""
+        """Kill a running container for the duration of the block, and start it again afterwards.
+
+        The caller must hold the container's lock. If the block fails, the container stays stopped.
+
+        Args:
+            stateful: Start from the checkpoint that the block provides, even if the container was not running.
+        """
         live = self.runner.live(id)
         if live is not None:
             await self._end(id, live, 0, force=True)
@@ -267,7 +293,7 @@ class Lifecycle:
             await self._start(id, stateful)
 
     async def freeze(self, id: str) -> None:
-        """Stops all processes of a container where they are."""
+        """Freeze all processes of a running container."""
         async with self.exclusive(id, "freeze"):
             live = self._require(id, "The container isn't running")
             if live.is_frozen:
@@ -276,7 +302,7 @@ class Lifecycle:
             await self.runner.reports.tell(id, FROZEN, "container-paused")
 
     async def unfreeze(self, id: str) -> None:
-        """Lets a frozen container go on."""
+        """Resume a frozen container."""
         async with self.exclusive(id, "unfreeze"):
             live = self.runner.live(id)
             if live is None or not live.is_frozen:
@@ -289,8 +315,14 @@ class Lifecycle:
             await self.runner.reports.tell(id, RUNNING, "container-resumed")
 
     async def _end(self, id: str, live: Live, timeout: int, force: bool, *, power: str = "") -> None:
-        """Ends a container and reports it, with `last_state.power` if that is not to say so. NodeError when a clean
-        stop takes too long; it goes on running then."""
+        """Stop a running container and record its new state.
+
+        Args:
+            power: Value for `volatile.last_state.power`, if it should not be STOPPED.
+
+        Raises:
+            NodeError: The clean shutdown timed out. The container keeps running.
+        """
         live.busy = True
         try:
             if force:
@@ -304,8 +336,11 @@ class Lifecycle:
         await self.runner.reports.tell(id, STOPPED, event, power=power)
 
     async def _end_meanwhile(self, id: str, live: Live) -> None:
-        """Ends a container at once during lasting work: a container can hold up a copy for as long as it runs
-        (drivers/storage/tree.py). A snapshot, copy or backup has its files as they are then."""
+        """Kill a container while a long operation holds its lock.
+
+        A running container can stall a copy indefinitely. The snapshot, copy or backup in progress gets the files as
+        they are after the kill.
+        """
         self.transfers.break_off(id)
         await self._end(id, live, timeout=0, force=True)
         is_idle = trio.Event()
@@ -314,17 +349,17 @@ class Lifecycle:
             await is_idle.wait()
 
     async def _finish_stop(self, id: str, done: trio.Event) -> None:
-        """Wait for the work during which a container was killed, then delete the container if it is ephemeral."""
+        """Wait for the operation during which a container was killed, then delete the container if it is ephemeral."""
         try:
             async with self._node.locks.hold(id, "stop"):
                 if self.runner.live(id) is None and self._node.store.view().get(CONTAINERS, id) is not None:
                     await self._delete_ephemeral(id)
-        except Exception as error:  # No client waits for this, and the next daemon tries again.
-            logger.error("ephemeral container was not deleted", container=self.runner.reports.name(id), exc_info=error)
+        except Exception as error:  # No client waits for this, and the next daemon process retries.
+            logger.error("failed to delete ephemeral container", container=self.runner.reports.name(id), exc_info=error)
         done.set()
 
     async def _store(self, id: str, live: Live) -> None:
-        """Ends a container whose processes are stored. When they cannot be, they go on."""
+        """Checkpoint and stop a container. It keeps running if the checkpoint fails."""
         await self._thaw(id, live)
         live.busy = True
         try:
@@ -337,7 +372,11 @@ class Lifecycle:
         self.runner.checkpoints.forget_intent(id)
 
     async def shut_down(self, id: str, live: Live, timeout: int) -> None:
-        """Asks a container to end. NodeError when it has not within `timeout` seconds; a negative one never ends."""
+        """Ask a container to shut down cleanly, and wait until it has stopped.
+
+        Raises:
+            NodeError: It is still running after `timeout` seconds. A negative timeout means no limit.
+        """
         await self._thaw(id, live)
         with trio.move_on_after(timeout if timeout >= 0 else float("inf")):
             await live.running.shut_down()
@@ -346,12 +385,12 @@ class Lifecycle:
         raise NodeError("shutting down the container failed")
 
     async def _ended(self, id: str, live: Live) -> None:
-        """What follows the end of a container that nobody here asked for: a reboot, or a stop from inside."""
+        """Handle a container exit that the daemon did not request: a reboot or shutdown from inside."""
         self._ending[id] = live
         async with self._node.locks.hold(id, "start" if live.target == "reboot" else "stop"):
             if self.runner.live(id) is None:
                 await self._follow_end(id, live)
-            if self._ending[id] is live:  # Else it has ended again.
+            if self._ending[id] is live:  # Otherwise it has already exited again.
                 del self._ending[id]
 
     async def _follow_end(self, id: str, live: Live) -> None:
@@ -361,18 +400,18 @@ class Lifecycle:
                 await self.runner.start(id, event="")
                 logger.info("container has rebooted", container=name)
                 return
-            except Exception as error:  # Whatever it is, the daemon goes on.
-                logger.error("container does not come back from its reboot", container=name, exc_info=error)
+            except Exception as error:  # Never crash the daemon.
+                logger.error("failed to restart container after its reboot", container=name, exc_info=error)
         else:
-            logger.info("container has ended by itself", container=name)
+            logger.info("container stopped by itself", container=name)
         await self.runner.reports.tell(id, STOPPED)
         try:
             await self._delete_ephemeral(id)
-        except Exception as error:  # As above. The next daemon tries again.
-            logger.error("ephemeral container stays", container=name, exc_info=error)
+        except Exception as error:  # Never crash the daemon. The next daemon process retries.
+            logger.error("failed to delete ephemeral container", container=name, exc_info=error)
 
     async def _keep_down(self, id: str) -> None:
-        """Ends a container that reboots: one that does so at once, again and again, runs for moments no one hits."""
+        """Force-stop a rebooting container. In a fast reboot loop, it runs too briefly for a normal stop to catch it."""
         while (ended := self._ending.get(id)) is not None:
             ended.target = "stop"
             async with self._node.locks.hold(id, "stop"):
@@ -380,7 +419,7 @@ class Lifecycle:
                     await self._end(id, live, timeout=0, force=True)
                     await self._delete_ephemeral(id)
 
-    # Parts of the work
+    # Helpers
 
     async def _apply(self, id: str, old: Expanded) -> None:
         await self.runner.apply_within(id)
@@ -391,9 +430,9 @@ class Lifecycle:
             await self.data.set_quota(new.container, after or "0")
 
     async def forget(self, id: str) -> None:
-        """Removes the documents of a container whose data have gone."""
+        """Delete a container's database records after its data has been removed."""
         pieces = list(thin_out(self._node.store.view(), id, partial(rules.forget, id=id)))
-        await self._node.forget_in_pieces(pieces, f"forget container {self.runner.reports.name(id)}")
+        await self._node.forget_in_pieces(pieces, f"delete record of container {self.runner.reports.name(id)}")
 
     def _get(self, id: str) -> Expanded:
         return expand(self._node.store.view(), id)
@@ -406,7 +445,7 @@ class Lifecycle:
 
     @asynccontextmanager
     async def exclusive(self, id: str, what: str) -> AsyncIterator[None]:
-        """Holds a container for the block. One action at a time: another one is refused, not queued."""
+        """Lock a container for the block. Fails instead of queueing if another operation holds the lock."""
         with trio.move_on_after(_SCHEDULED_PATIENCE):
             while self._node.locks.holder(id) == SCHEDULED:
                 async with self._node.locks.hold(id, what):
@@ -423,10 +462,10 @@ class Lifecycle:
 
     @asynccontextmanager
     async def queued(self, id: str, what: str) -> AsyncIterator[None]:
-        """Hold a container for a short operation, after the work that holds it now.
+        """Lock a container for a short operation, waiting for the current holder to finish.
 
         Raises:
-            NodeError: Long work still holds the container after `_LOCK_PATIENCE` seconds.
+            NodeError: A long operation still holds the lock after `_LOCK_PATIENCE` seconds.
         """
         async with AsyncExitStack() as stack:
             while True:
@@ -438,7 +477,7 @@ class Lifecycle:
             yield
 
     def check_not_pinned(self, id: str) -> None:
-        """Raise NodeError while work, such as the export of a running container, reads a container's snapshots."""
+        """Raise NodeError while an operation, such as the export of a running container, reads its snapshots."""
         if (reader := self._node.locks.pinned_by(id)) is not None:
             raise _busy(reader)
 

@@ -1,6 +1,7 @@
-"""Logs of containers that have had their time (spec/containers.md 8).
+"""Expire old container logs and truncate oversized ones.
 
-Owns how long they stay; refuses what is no log: only files in a container's own directory of logs go."""
+Only files in the per-container log directories are removed.
+"""
 
 import os
 import shutil
@@ -24,24 +25,30 @@ _UNCHANGED = 48 * _HOUR
 _UNKNOWN = 24 * _HOUR
 _KEPT = "lxc.conf"
 _LOOK = 10.0
-"""Seconds between two looks at their sizes. inotify would wake us for each line, and containers can use it up."""
+"""Seconds between log size checks. inotify would wake the daemon for every line, and containers can exhaust its limits.
+"""
 _LONGEST = 1 << 20
-"""Bytes of a log of liblxc."""
+"""Maximum size of a liblxc log, in bytes."""
 
 
 def check_own(logs: Path) -> None:
-    """NodeError when a link leads to a directory that others use, such as /var/log. Their folders would be removed as
-    those of containers, and who writes there could exchange an lxc.conf. Rejected: telling the folders apart."""
+    """Raise NodeError if the log directory is a symlink to a shared directory such as /var/log.
+
+    Unrelated subdirectories there would be expired as container logs, and anyone who can write there could replace an
+    lxc.conf. Distinguishing the subdirectories instead was considered and rejected.
+    """
     if not logs.is_symlink():
         return
     for folder in filter(Path.is_dir, (logs.resolve(), *logs.glob("*"))):
         found = folder.lstat()
         if found.st_uid != os.getuid() or found.st_mode & (0o077 if folder.parent == logs else 0o022):
-            raise NodeError(f"{logs} is a link, and others can use {folder}: let it lead to a directory of its own")
+            raise NodeError(
+                f"{logs} is a symlink, and other users can access {folder}. Point the symlink at a dedicated directory"
+            )
 
 
 async def keep(node: Node) -> None:
-    """Removes once a day what is too old, until cancelled."""
+    """Remove expired container logs once a day, until cancelled."""
     while True:
         known = {one.name for _, one in node.store.view().all(CONTAINERS) if one.member == node.member}
         await trio.to_thread.run_sync(expire, node.directory / "logs", known, time.time())
@@ -49,8 +56,10 @@ async def keep(node: Node) -> None:
 
 
 async def shorten(node: Node) -> None:
-    """Empties logs of liblxc that have become too long, until cancelled. Any account of the host can have it write: it
-    notes each stranger at its socket, and would fill the disk."""
+    """Periodically truncate oversized liblxc logs, until cancelled.
+
+    liblxc logs every unauthorized connection to its socket, so any local user could otherwise fill the disk.
+    """
     while True:
         await trio.to_thread.run_sync(_shorten, node.directory / "logs")
         await trio.sleep(_LOOK)
@@ -58,22 +67,25 @@ async def shorten(node: Node) -> None:
 
 def _shorten(logs: Path) -> None:
     for file in logs.glob("*/lxc.log"):
-        with suppress(OSError):  # Renamed or removed meanwhile.
+        with suppress(OSError):  # Renamed or removed concurrently.
             if file.lstat().st_size > _LONGEST:
                 os.truncate(file, 0)
 
 
 def expire(logs: Path, known: Collection[str], now: float) -> None:
-    """Removes the files that nobody has written for 48 hours, but lxc.conf, and after 24 hours the directories of
-    containers that are not `known`. `now`: Unix time."""
+    """Remove expired log files and the log directories of deleted containers.
+
+    Files other than lxc.conf expire 48 hours after their last write. Directories of containers that are not in `known`
+    expire after 24 hours. `now` is a Unix timestamp.
+    """
     for folder in logs.iterdir() if logs.is_dir() else ():
         if folder.is_dir() and not folder.is_symlink():
             try:
                 _expire(folder, folder.name in known, now)
             except FileNotFoundError:
-                continue  # Renamed or removed meanwhile.
-            except OSError as error:  # No log is worth the daemon.
-                logger.warning("old logs stay", directory=str(folder), error=str(error))
+                continue  # Renamed or removed concurrently.
+            except OSError as error:  # Never crash the daemon over a log file.
+                logger.warning("failed to remove expired container logs", directory=str(folder), error=str(error))
 
 
 def _expire(folder: Path, known: bool, now: float) -> None:
@@ -86,5 +98,5 @@ def _expire(folder: Path, known: bool, now: float) -> None:
 
 
 def _last_change(folder: Path) -> float:
-    """When a directory, or a file in it, was written last."""
+    """Return the latest modification time of a directory and its entries."""
     return max(path.lstat().st_mtime for path in (folder, *folder.iterdir()))

@@ -1,29 +1,29 @@
-"""The names that containers are about to get. A rename or move has data under the new name before it is the
-container's. Whoever else worked with that name meanwhile would fail, and remove these data as its own.
+"""Reserve a container's new name across the cluster during a rename or move.
 
-Owns that such a name is promised to one container, on all members; refuses to touch data. No request finds a container
-by it."""
+The volume gets the new name before the container record does. Without a reservation, another operation could use that
+name, fail, and delete the volume in its rollback. API requests cannot look up a container by a reserved name.
+"""
 
 from lxdnode.node.containers.records import KIND
 from lxdnode.node.errors import AlreadyExists
 from lxdnode.node.store.documents import NAMES, Draft, View, names_group
 
 _PROMISED, _WAITING = "promised-container", "waiting-container"
-"""Kinds of names: from the name to the id, and back."""
+"""Name indexes: from reserved name to container ID, and from container ID to reserved name."""
 
 
 def bearer(view: View, name: str) -> str | None:
-    """The id of the container that has a name, or is about to."""
+    """Return the ID of the container that has or has reserved a name, or None."""
     return view.find(KIND, name) or view.find(_PROMISED, name)
 
 
 def is_promised(view: View, name: str) -> bool:
-    """Whether a container is about to get a name."""
+    """Return whether a name is reserved for a container."""
     return view.find(_PROMISED, name) is not None
 
 
 def check_free(view: View, name: str, id: str = "") -> None:
-    """AlreadyExists when a container bears the name, or it is promised to another one than that with the `id`."""
+    """Raise AlreadyExists if a container has this name, or if it is reserved for a container other than `id`."""
     if view.find(KIND, name) is not None:
         raise AlreadyExists(f"Name '{name}' already in use")
     if view.find(_PROMISED, name) not in (None, id):
@@ -31,7 +31,11 @@ def check_free(view: View, name: str, id: str = "") -> None:
 
 
 def promise(draft: Draft, id: str, name: str) -> None:
-    """Keeps a name for a container, instead of any other. AlreadyExists."""
+    """Reserve a name for a container, replacing the container's previous reservation.
+
+    Raises:
+        AlreadyExists: The name is in use or reserved for another container.
+    """
     check_free(draft, name, id)
     release(draft, id)
     draft.name(_PROMISED, name, id)
@@ -39,12 +43,12 @@ def promise(draft: Draft, id: str, name: str) -> None:
 
 
 def release(draft: Draft, id: str) -> None:
-    """Frees the name that is promised to a container; nothing when there is none."""
+    """Release the name that is reserved for a container, if any."""
     if name := draft.find(_WAITING, id):
         draft.unname(_PROMISED, name)
         draft.unname(_WAITING, id)
 
 
 def waiting(view: View) -> set[str]:
-    """The ids of the containers to which a name is promised."""
+    """Return the IDs of the containers that have a name reservation."""
     return set(view.documents(NAMES.name, names_group(_WAITING)))

@@ -1,7 +1,7 @@
-"""Profiles in force: a change of one reaches the running containers that use it, on every member.
+"""Apply profile changes to the containers that use the profile, on every cluster member.
 
-Owns waiting for the members that can be reached (node/DESIGN.md, "Operations and requests"); refuses to know what of a
-container can change live."""
+A profile update waits for the reachable members. Offline members apply the change when they return.
+"""
 
 from dataclasses import replace
 
@@ -24,12 +24,12 @@ from lxdnode.node.profiles.rules import containers_with
 from lxdnode.node.reconcile.loop import Reconciler
 
 logger = structlog.get_logger(__name__)
-_APPLY, _APPLY_LIMIT = "/internal/containers/settle", 5.0  # The path has its name from the first release.
+_APPLY, _APPLY_LIMIT = "/internal/containers/settle", 5.0  # The path is kept from the first release.
 _NOT_APPLIED = "The following containers failed to update (profile change still saved):"
 
 
 _SIZES = "profile-sizes"
-"""The kind of notes that say which size of root disks is in force here, by the id of the profile that gives it."""
+"""Kind of the local state files that record the applied root disk size, by profile ID."""
 
 
 class _Size(msgspec.Struct):
@@ -37,25 +37,29 @@ class _Size(msgspec.Struct):
 
 
 class ProfileChanges:
-    """Applies profiles to the containers of this member: the size of root disks to all, the rest to those that run."""
+    """Applies profile changes on this member: the root disk size to all containers, the rest to running ones."""
 
     def __init__(self, node: Node, runner: Runner, data: Data) -> None:
         self._node = node
         self._runner = runner
         self._data = data
         self._in_force: dict[str, Profile] = {}
-        """The profiles as they were last applied here: who asks for a change and the reconciler both bring it."""
+        """Last applied version of each profile. Both the request and the reconciler deliver each change."""
         self._begun: dict[str, Profile | None] = {}
-        """Later changes that may be in some containers: they are under way, have failed in one, or were cut short."""
+        """Newer profile versions that may be partly applied: in progress, failed for a container, or interrupted."""
 
     def reconciler(self) -> Reconciler:
-        """Brings changes that other members made, or that were made while no daemon was here."""
+        """Return a reconciler for profile changes made on other members or while the daemon was down."""
         return Reconciler(PROFILES.name, lambda: [id for id, _ in self._node.store.view().all(PROFILES)], self.apply)
 
     async def apply_everywhere(self, profile: str) -> None:
-        """Returns when a changed profile is in force on every member that can be reached, or after 5 s.
+        """Apply a changed profile on every reachable member, waiting at most 5 seconds.
 
-        NodeError naming the containers that it failed on. Members that are away follow when they are back."""
+        Offline members apply the change when they return.
+
+        Raises:
+            NodeError: Some containers could not be updated. The message lists them.
+        """
         failed: list[str] = []
 
         async def ask(number: int) -> None:
@@ -63,7 +67,9 @@ class ProfileChanges:
                 answer = await self._node.peers.request(number, "POST", _APPLY, {"profile": profile})
                 answer.metadata()
             except Unavailable as error:
-                logger.warning("profile not known to be in force", member=number, error=str(error))
+                logger.warning(
+                    "member did not confirm that it applied a profile change", member=number, error=str(error)
+                )
             except NodeError as error:
                 failed.append(str(error))
 
@@ -82,21 +88,31 @@ class ProfileChanges:
             raise NodeError("\n".join([_NOT_APPLIED, *failed]))
 
     def _members_with(self, profile: str) -> set[int]:
-        """The members that hold containers with a profile: the others need not know at once."""
+        """Return the IDs of the members that have containers using a profile."""
         return {container.member for _, container in containers_with(self._node.store.view(), profile)}
 
     async def apply(self, profile: str, *, check: bool = False) -> None:
-        """Applies a profile as it is now to the containers here that use it; `check`: looks as well at what each of
-        them takes up at its next start only. NodeError with a line for each failure."""
-        await self._runner.found.wait()  # What was changed while no daemon was here concerns what runs.
+        """Apply the current version of a profile to the local containers that use it.
+
+        Args:
+            check: Also validate the settings that take effect only at a container's next start.
+
+        Raises:
+            NodeError: Some containers could not be updated. The message has one line for each.
+        """
+        # The running containers must be known, to apply changes made while the daemon was down.
+        await self._runner.found.wait()
         lock, record = f"profile:{profile}", self._node.store.view().get(PROFILES, profile)
         if self._node.locks.holder(lock) and record and record != self._begun.get(profile):
-            self._begin(profile, record)  # The change before may wait for long.
+            self._begin(profile, record)  # The previous change may be blocked for a long time.
         async with self._node.locks.hold(lock, "apply"):
             await self._apply(profile, check)
 
     def _begin(self, profile: str, record: Profile | None) -> dict[str, Update]:
-        """Has the containers that run follow a profile, by id. None waits for another: root can hold up its own."""
+        """Start a live update of each running container that uses a profile, and return the updates by container ID.
+
+        The updates run concurrently, because container root can stall the update of its own container.
+        """
         self._begun[profile] = record
         ids = (id for id, _container in containers_with(self._node.store.view(), profile))
         return {id: self._runner.update(id) for id in ids if self._runner.live(id)}
@@ -133,7 +149,7 @@ class ProfileChanges:
             self._in_force[profile] = record
 
     async def _apply_to(self, found: Expanded, old: Profile | None, update: Update | None) -> None:
-        """Brings a container that runs, and MAAS, to what a profile of it says now; `old`: as it was in force."""
+        """Apply a profile change to one container and to its MAAS device. `old` is the previously applied profile."""
         await (update.wait() if update else self._runner.apply(found.id))
         self._runner.maas.follow(found, replace(found, devices=old.devices if old else {}))
 
@@ -145,6 +161,6 @@ class ProfileChanges:
 
 
 def _root_size(profile: Profile | None) -> str:
-    """The size that a profile gives root disks, "" for none."""
+    """Return the `size` of a profile's root disk device, or "" if there is none."""
     disks = profile.devices.values() if profile else ()
     return next((disk.get("size", "") for disk in disks if is_root(disk)), "")

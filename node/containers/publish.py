@@ -1,6 +1,4 @@
-"""Makes images of this member's containers and snapshots (spec/images.md 3, "From a container").
-
-Owns LXD's refusals and what becomes of the container's own metadata; refuses to pack anything itself."""
+"""Publish a local container or snapshot as an image (`lxc publish`)."""
 
 import platform
 import time
@@ -33,15 +31,18 @@ from lxdnode.node.store.documents import View
 
 _SHIFTED = "volatile.last_state.idmap"
 _NEVER = datetime(1, 1, 1, tzinfo=UTC).timestamp()
-"""Go's zero time: LXD gives a published image no expiry, whatever metadata.yaml says."""
+"""Go's zero time. LXD never sets an expiry on a published image, regardless of metadata.yaml."""
 
 
 @dataclass(frozen=True)
 class Source:
-    """What is published: the `name` of a container, or of a snapshot as `CT/SNAP`.
+    """The container or snapshot to publish as an image.
 
-    `properties`: in place of those of the container's metadata.yaml, None keeps these. `compressor`: a program, `none`,
-    or "" for the server's own."""
+    Attributes:
+        name: Container name, or `CONTAINER/SNAPSHOT`.
+        properties: Image properties that replace those in the container's metadata.yaml. None keeps them.
+        compressor: Compression program, `none`, or "" for the server's default.
+    """
 
     name: str
     properties: Mapping[str, str] | None
@@ -51,8 +52,11 @@ class Source:
 async def publish(
     node: Node, storage: Storage, images: Images, source: Source, wanted: Upload, incoming: Incoming, author: str
 ) -> tuple[str, int]:
-    """Makes an image of a stopped container of this member, or of a snapshot; returns (fingerprint, size). NodeError
-    with LXD's words."""
+    """Create an image from a stopped local container or a snapshot, and return (fingerprint, size).
+
+    Raises:
+        NodeError: Publishing failed. Messages match LXD's.
+    """
     container, _, snapshot = source.name.partition("/")
     id, _container = node.store.view().named(CONTAINERS, container)
     async with AsyncExitStack() as locks:
@@ -80,7 +84,7 @@ async def publish(
 
 
 def _find(view: View, id: str, snapshot: str) -> Expanded:
-    """What is published."""
+    """Return the expanded container or snapshot to publish. A running container is rejected."""
     if snapshot:
         return snapshot_rules.as_container(view, id, snapshot_rules.find(view, id, snapshot)[1])
     found = expand(view, id)
@@ -90,8 +94,13 @@ def _find(view: View, id: str, snapshot: str) -> Expanded:
 
 
 def _metadata(volume: Path, found: Expanded, properties: Mapping[str, str] | None) -> bytes:
-    """The container's own metadata.yaml, or one that is made up, with the properties that were asked for. DriverError.
-    Whoever gave the container's image has written it: call this from a worker thread."""
+    """Return the metadata.yaml for a published image: the container's own or a generated one, with `properties`.
+
+    The container's file comes from an untrusted image, so call this from a worker thread.
+
+    Raises:
+        DriverError: The container's metadata.yaml is invalid.
+    """
     text = metadata.text_in(volume)
     if text is not None and properties is None:
         return text

@@ -1,5 +1,7 @@
-"""What is replicated of a container: what is wanted of it, and apart from that how it is. Both are read together, with
-its profiles laid under them, as `expand` gives them (spec/containers.md 3)."""
+"""Database records of containers, snapshots and backups.
+
+A container's configuration and its runtime status are separate records. `expand` combines them with its profiles.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -14,20 +16,33 @@ from lxdnode.node.profiles.records import PROFILES, Profile
 from lxdnode.node.store.documents import Record, Table, View
 
 Phase = Literal["pending", "created", "moving", "deleting"]
-"""pending: being made, in the way of other creators, shown as stopped and busy. moving: another member fetches its data
-and then takes it over, unless its own takes it back first. deleting: its data go next."""
+"""Lifecycle phase of a container, snapshot or backup.
+
+pending: being created. The name is taken, and the container is shown as stopped and busy.
+
+moving: another member is fetching the data and will take over, unless the source rolls back first.
+
+deleting: the data is about to be removed.
+"""
 KIND = "container"
 STOPPED, RUNNING, FROZEN, ERROR = "Stopped", "Running", "Frozen", "Error"
 STATUS_CODES = {STOPPED: 102, RUNNING: 103, FROZEN: 110, ERROR: 112}
 
 
 class Container(Record, frozen=True):
-    """`(containers, "", ID)`. `config` is the local one without `volatile.*`, which stands in `Status`.
+    """Database record of a container's configuration, keyed by container ID.
 
-    `member`: number of its member. `profiles`: ids, in the order in which they apply. `devices` name pools and
-    networks as clients wrote them. `pool`: name of the pool of its root disk, which never changes; `volume` and
-    `volume_description`: the keys and the description of its volume there. `created_at`: Unix time. `operation` and
-    `incarnation` say who makes a pending one."""
+    Attributes:
+        member: ID of the cluster member that holds the container.
+        operation: ID of the operation that is creating or moving the container.
+        incarnation: Incarnation of the daemon that is creating a pending container.
+        config: Local configuration without the `volatile.*` keys, which are in `Status`.
+        devices: Local devices, with pool and network names as the client wrote them.
+        profiles: Profile IDs, in the order in which they apply.
+        pool: Name of the root disk's pool. An update cannot change it.
+        volume: Configuration of the root volume.
+        created_at: Unix timestamp.
+    """
 
     name: str
     member: int
@@ -61,11 +76,17 @@ class ScheduleCursor(Record, frozen=True):
 
 
 class Status(Record, frozen=True):
-    """`(status, "", ID)`: written by every transition, so that those never conflict with edits.
+    """Database record of a container's runtime status, keyed by container ID.
 
-    `volatile`: the `volatile.*` keys. `last_used_at`: Unix time of the last start, 0 = never. `stateful`: the state of
-    its processes lies beside its files; it is stopped. `allocations`: by device name, see `allocations.py`.
-    `schedule`: None while no snapshot schedule is active."""
+    It is separate from `Container` so that state changes never conflict with configuration edits.
+
+    Attributes:
+        volatile: The `volatile.*` keys.
+        last_used_at: Unix timestamp of the last start, or 0 if never started.
+        stateful: The container is stopped and its volume holds a CRIU checkpoint.
+        allocations: Addresses allocated for IP filters, by device name.
+        schedule: None while no snapshot schedule is active.
+    """
 
     state: str = STOPPED
     volatile: dict[str, str] = {}
@@ -76,12 +97,18 @@ class Status(Record, frozen=True):
 
 
 class Snapshot(Record, frozen=True):
-    """`(snapshots, CONTAINER, ID)`: what a container was. Its name's first part, member and pool are the container's.
+    """Database record of a container snapshot, keyed by container ID and snapshot ID.
 
-    `name`: the part after the slash. `config`: the local one with `volatile.*`. `profiles`: ids; one that was deleted
-    since counts no more (it is no use that would keep the profile). Times are Unix seconds. `stateful`: the state of
-    the processes lies beside the files. `volume` and `volume_description`: as those of the container; None in snapshots
-    that were made before these were kept. `expires_at`: 0 for never."""
+    The member and pool are those of the container. Times are Unix timestamps.
+
+    Attributes:
+        name: The part of the name after the slash.
+        config: Local configuration, including the `volatile.*` keys.
+        profiles: Profile IDs. They do not prevent a profile's deletion, and deleted profiles are ignored.
+        stateful: The snapshot includes a CRIU checkpoint.
+        volume: Configuration of the root volume. None in snapshots that predate this field.
+        expires_at: 0 for never.
+    """
 
     name: str
     phase: Phase = "created"
@@ -100,8 +127,11 @@ class Snapshot(Record, frozen=True):
 
 
 class Backup(Record, frozen=True):
-    """`(backups, CONTAINER, ID)`: a tarball on the container's member, in a file that bears the id. Unix seconds;
-    `expires_at` is kept for clients, nothing acts upon it (spec/containers.md 12)."""
+    """Database record of a container backup, keyed by container ID and backup ID.
+
+    The tarball is stored on the container's member, in a file named after the backup ID. Times are Unix timestamps.
+    `expires_at` is stored for clients but not enforced.
+    """
 
     name: str
     phase: Phase = "created"
@@ -122,8 +152,14 @@ Devices = dict[str, dict[str, str]]
 
 @dataclass(frozen=True)
 class Expanded:
-    """A container as it stands in one snapshot: its records, the local configuration with `volatile.*`, the names of
-    its profiles, and both maps with the profiles laid under them."""
+    """A container's records combined with its profiles, read from one database snapshot.
+
+    Attributes:
+        local: Local configuration, including the `volatile.*` keys.
+        profiles: Profile names.
+        config: Expanded configuration.
+        devices: Expanded devices.
+    """
 
     id: str
     container: Container
@@ -140,7 +176,7 @@ class Expanded:
 
     @property
     def effective_devices(self) -> Devices:
-        """The devices, with the allocated address in place for each IP filter that has no static one."""
+        """The expanded devices, with allocated addresses filled in for IP filters that have no static address."""
         devices = dict(self.devices)
         for name, allocation in self.status.allocations.items():
             nic = devices.get(name, {})
@@ -151,7 +187,7 @@ class Expanded:
 
     @property
     def idmap(self) -> IdMap:
-        """The map of its next start; the empty one of a privileged container."""
+        """The ID map for the container's next start. It is empty for a privileged container."""
         return decode(self.status.volatile.get("volatile.idmap.next", ""))
 
 
@@ -164,7 +200,11 @@ def check_created(container: Container) -> None:
 
 
 def expand(view: View, id: str) -> Expanded:
-    """The container under an id. NotFound when it has gone."""
+    """Return a container with its profiles applied.
+
+    Raises:
+        NotFound: The container does not exist.
+    """
     container = view.get(CONTAINERS, id)
     if container is None:
         raise NotFound
@@ -178,7 +218,10 @@ def expand(view: View, id: str) -> Expanded:
 def overlay(
     profiles: list[Profile], config: Mapping[str, str], devices: Mapping[str, Mapping[str, str]]
 ) -> tuple[Config, Devices]:
-    """Keys of the profiles in order, the later one wins, then the local ones; devices likewise, each as a whole."""
+    """Merge profiles and local settings into the expanded configuration and devices.
+
+    Later profiles override earlier ones, and local settings override all. A device is replaced as a whole.
+    """
     expanded: Config = {}
     plugged: Devices = {}
     for profile in profiles:

@@ -1,7 +1,8 @@
-"""Renames of this member's containers.
+"""Rename containers on this member.
 
-Owns the order of promise, volume and document, and that no promise stays; refuses to exclude other work on the
-container (`lifecycle.py` does)."""
+A rename reserves the new name, renames the volumes and then updates the record. The reservation is always released
+eventually. The caller must hold the container's lock.
+"""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -22,26 +23,30 @@ from lxdnode.node.store.documents import Draft
 
 
 class Renames:
-    """Methods raise NodeError with LXD's words, or DriverError with the host's."""
+    """Renames containers and recovers interrupted renames.
+
+    Methods raise NodeError with LXD's messages, or DriverError if a host operation fails.
+    """
 
     def __init__(self, node: Node, runner: Runner, data: Data) -> None:
         self._node = node
         self._runner = runner
         self._data = data
         self._begun: set[str] = set()
-        """The ids of the containers that are being renamed."""
+        """IDs of the containers that are being renamed."""
 
     async def rename(self, found: Expanded, new: str, author: str) -> None:
-        """Gives a stopped container another name, its volume and logs along."""
-        if self._runner.live(found.id) is not None:  # The report of its start may still wait.
+        """Rename a stopped container, along with its volume and logs."""
+        if self._runner.live(found.id) is not None:  # Its start may not be recorded in the database yet.
             raise NodeError(rules.NO_RENAME)
         self._node.store.rehearse(lambda draft: rules.rename(draft, found.id, new))
         for snapshot in list(self._node.store.view().documents(SNAPSHOTS.name, found.id)):
-            await self._data.finish_snapshot_rename(snapshot)  # Else its volume would stay behind.
+            await self._data.finish_snapshot_rename(snapshot)  # Otherwise its volume would be left behind.
         self._begun.add(found.id)
         try:
             await self._rename(found, new, author)
-        except Exception:  # Not when the daemon ends: the volume may have the new name until its successor comes.
+        # Not on cancellation: the volume may keep the new name until the next daemon process recovers it.
+        except Exception:
             self._begun.discard(found.id)
             with suppress(Unavailable):
                 await self._node.arrears.do(self._release, found.id)
@@ -55,7 +60,7 @@ class Renames:
         await write(partial(names.promise, id=id, name=new), undo=Undo())  # The client waits for the outcome.
         check_name_unused(self._node.notes, id, pool, new)
         async with Undo() as undo:
-            undo.add(f"name the volume {old} again", self._data.finish_rename, id)
+            undo.add(f"rename the volume back to {old}", self._data.finish_rename, id)
             await self._data.rename(id, pool, old, new)
             renamed = replace(found, container=msgspec.structs.replace(found.container, name=new))
             async with self._runner.maas.changing(found, renamed):
@@ -63,20 +68,20 @@ class Renames:
         self._data.forget_intent(id)
 
     async def take_back(self, id: str) -> None:
-        """Ends a rename that could not be taken back when it failed; for who holds the container."""
+        """Retry the rollback of a failed rename. The caller must hold the container's lock."""
         if self._node.ready.is_set() and self._runner.live(id) is None and self._data.is_half_renamed(id):
             await self._data.finish_rename(id)
             with suppress(Unavailable):
                 await self._node.arrears.do(self._release, id)
 
     async def finish(self) -> None:
-        """Frees the names of renames that a daemon of before has begun, once their volumes are as they were."""
+        """Release name reservations left by a previous daemon process, once their volumes have been recovered."""
         for id in names.waiting(self._node.store.view()) - {*self._node.notes.names(VOLUMES)}:
             with left_work(container=id):
                 await self._node.arrears.do(self._release, id)
 
     async def _release(self, id: str) -> None:
-        """Leaves the name of a move, that of a later rename, and one that volumes may still bear."""
+        """Release a container's name reservation, unless a move, a later rename or a volume still needs it."""
 
         def release(draft: Draft) -> None:
             found = draft.get(CONTAINERS, id)
@@ -84,4 +89,6 @@ class Renames:
             if found and found.member == self._node.member and found.phase != "moving" and not is_needed:
                 names.release(draft, id)
 
-        await self._node.store.transact(release, author=f"member:{self._node.member}", request="free a name")
+        await self._node.store.transact(
+            release, author=f"member:{self._node.member}", request="release name reservation"
+        )

@@ -1,8 +1,7 @@
-"""What may be written about containers (spec/containers.md 1 to 3, spec/config-keys.md 3).
+"""Queries and transaction functions for container records, including their names, references and claims.
 
-Owns what is written with a container: its name, references and claims. Leaves to `configuration.py` which names and
-configurations are valid, and refuses to touch the host. Errors are LXD's words: NodeError for what the spec marks (op),
-which an operation shows as its `err`."""
+Nothing here touches the host. Error messages match LXD's, and an operation reports a NodeError in its `err` field.
+"""
 
 import time
 from collections.abc import Iterable, Mapping
@@ -51,8 +50,14 @@ NO_RENAME = "Renaming of running container not allowed"
 
 @dataclass(frozen=True)
 class Host:
-    """The host that a container is on: the number of its member, that daemon's incarnation, and the range of ids.
-    `pools`: the directory in which its storage pools are mounted."""
+    """Properties of a container's host that transaction functions need.
+
+    Attributes:
+        member: ID of the cluster member.
+        incarnation: Incarnation number of its daemon.
+        range: Subordinate UID/GID range available to containers.
+        pools: Directory in which the storage pools are mounted.
+    """
 
     member: int
     incarnation: int
@@ -62,10 +67,16 @@ class Host:
 
 @dataclass(frozen=True)
 class Wanted:
-    """A container as a client asks for it. `profiles`: names, None for the default one. `volume`: the keys of its
-    volume, as far as its pool has them. `trigger`: the template trigger of its first start, "" for none. `created_at`:
-    Unix time, None for now. `was`: what of it a container had before: maybe one of a newer server, whose keys are
-    kept."""
+    """Specification of a container to create.
+
+    Attributes:
+        profiles: Profile names, or None for the default profile.
+        volume: Root volume configuration. Keys that the pool's driver does not support are dropped.
+        trigger: Template trigger for the first start, or "" for none.
+        created_at: Unix timestamp, or None for now.
+        was: Configuration and devices of the source container. Unsupported keys in it, such as those of a newer server,
+            are preserved.
+    """
 
     name: str
     architecture: str = ""
@@ -81,22 +92,30 @@ class Wanted:
 
 
 def url(name: str) -> str:
-    """Where a container is read."""
+    """Return the API URL of a container."""
     return f"/1.0/containers/{name}"
 
 
 def find(view: View, name: str) -> str:
-    """The id of a container. NotFound."""
+    """Return the ID of the container with this name.
+
+    Raises:
+        NotFound: There is no such container.
+    """
     return view.named(CONTAINERS, name)[0]
 
 
 def owner(view: View, name: str) -> int:
-    """The number of the member that holds a container. NotFound."""
+    """Return the ID of the cluster member that holds the named container.
+
+    Raises:
+        NotFound: There is no such container.
+    """
     return view.named(CONTAINERS, name)[1].member
 
 
 def reserve(draft: Draft, id: str, wanted: Wanted, host: Host, operation: str) -> Container:
-    """Writes a pending container: from here on its name, addresses and ids are taken."""
+    """Insert a container in the `pending` phase, reserving its name, MAC addresses and UID/GID range."""
     configuration.check_name(wanted.name)
     if draft.find(KIND, wanted.name) is not None:
         raise NodeError(f"Container '{wanted.name}' already exists")
@@ -139,11 +158,14 @@ def reserve(draft: Draft, id: str, wanted: Wanted, host: Host, operation: str) -
 
 
 def confirm(draft: Draft, id: str, snapshots: Iterable[Snapshot] = (), volatile: Mapping[str, str] = _NOTHING) -> None:
-    """Makes a pending container a created one, with the snapshots and `volatile.*` keys that came along. NotFound when
-    another member gave it up meanwhile."""
+    """Mark a pending container as created, and add the snapshots and `volatile.*` keys from its source.
+
+    Raises:
+        NotFound: Another member has aborted the creation.
+    """
     container = _get(draft, id)
     if container.phase != "pending":
-        raise NotFound(f"Container '{container.name}' was given up while it was made")
+        raise NotFound(f"Creation of container '{container.name}' was aborted")
     draft.put(CONTAINERS, id, msgspec.structs.replace(container, phase="created", operation="", incarnation=0))
     if volatile:
         _note(draft, id, volatile)
@@ -163,8 +185,12 @@ def update(
     is_restored: bool = False,
     **fields: Any,
 ) -> None:
-    """Puts another configuration into a container; `fields` are description, ephemeral and architecture. `is_restored`:
-    it had that one before."""
+    """Validate and store a new configuration for a container.
+
+    Args:
+        is_restored: The container had this configuration before, so the checks on new settings are skipped.
+        **fields: New values for `description`, `ephemeral` and `architecture`.
+    """
     old = expand(draft, id)
     check_created(old.container)
     found = configuration.find_profiles(draft, profiles)
@@ -198,13 +224,13 @@ def update(
 
 
 def put(draft: Draft, id: str, old: Container, new: Container) -> None:
-    """Writes what a container is now, and what it refers to."""
+    """Store a container record and update its references to profiles, pools and networks."""
     draft.put(CONTAINERS, id, new)
     _refer(draft, id, _targets(draft, old), _targets(draft, new))
 
 
 def check_with_profiles(view: View, id: str, host: Host) -> None:
-    """NodeError with LXD's words when a container is not valid with its profiles, of which one may have changed."""
+    """Raise NodeError if a container is invalid together with the current version of its profiles."""
     found = expand(view, id)
     profiles = [profile for _, profile in configuration.find_profiles(view, found.profiles)]
     own, devices = found.container.config, found.container.devices
@@ -212,7 +238,7 @@ def check_with_profiles(view: View, id: str, host: Host) -> None:
 
 
 def check_volatile(old: Expanded, config: Mapping[str, str]) -> None:
-    """NodeError for a volatile key that there is not. Those that came along from a newer server may stay."""
+    """Raise NodeError if an update adds an invalid `volatile.*` key. Existing keys from a newer server may stay."""
     _, kept = volatile.split(config)
     try:
         CONTAINER_KEYS.validate({key: value for key, value in kept.items() if key not in old.status.volatile})
@@ -221,9 +247,11 @@ def check_volatile(old: Expanded, config: Mapping[str, str]) -> None:
 
 
 def restore(draft: Draft, old: Expanded, new: Expanded, host: Host) -> None:
-    """Takes back an update from `old` to `new` that the host refused. What others write without waiting for an update
-    stays: reports, the keys of the root volume, the new name of a custom one. So does all of a container that another
-    member has taken over."""
+    """Roll back an update from `old` to `new` that could not be applied on the host.
+
+    Concurrent changes are kept: status reports, root volume keys and custom volume renames. A container that another
+    member has taken over is left unchanged.
+    """
     now = expand(draft, old.id)
     if now.container.member != host.member:
         return
@@ -236,7 +264,7 @@ def restore(draft: Draft, old: Expanded, new: Expanded, host: Host) -> None:
 
 
 def _mended(view: View, container: Container) -> Container:
-    """A container without the profiles that were deleted while it did not use them. It keeps a root disk."""
+    """Return a container without references to profiles that have been deleted, making sure it keeps a root disk."""
     left = {id: profile for id in container.profiles if (profile := view.get(PROFILES, id)) is not None}
     expanded = overlay(list(left.values()), {}, container.devices)[1]
     devices = snapshot_rules.on_pool(container.devices, expanded, container.pool)
@@ -244,14 +272,17 @@ def _mended(view: View, container: Container) -> Container:
 
 
 def _undone(old: Mapping[str, Any], new: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:
-    """`now`, with the keys that differ between `old` and `new` as they were."""
+    """Return `now` with the keys that differ between `old` and `new` reset to their `old` values."""
     sources = {key: now if old.get(key) == new.get(key) else old for key in {**old, **now}}
     return {key: source[key] for key, source in sources.items() if key in source}
 
 
 def restore_snapshot(draft: Draft, id: str, snapshot: str, host: Host, *, stateful: bool = False) -> None:
-    """Makes a container what one of its snapshots (its id) is, whose files are put in place as well; `stateful`: with
-    the state of its processes."""
+    """Reset a container's records to a snapshot, given by ID. The caller restores the volume.
+
+    Args:
+        stateful: The snapshot's checkpoint is restored too.
+    """
     was = snapshot_rules.get(draft, id, snapshot)
     found = snapshot_rules.as_container(draft, id, was)
     update(
@@ -268,7 +299,7 @@ def restore_snapshot(draft: Draft, id: str, snapshot: str, host: Host, *, statef
     )
     kept = {"volume": found.container.volume, "volume_description": found.container.volume_description}
     draft.put(CONTAINERS, id, msgspec.structs.replace(_get(draft, id), **kept))
-    # The map of what is on the disk now, which no update changes, came with the files.
+    # The on-disk ID map comes with the snapshot's files, and `update` never changes it.
     disk_map = found.status.volatile.get("volatile.last_state.idmap", "[]")
     note_map(draft, id, disk_map)
     transition(draft, id, STOPPED, stateful=stateful)
@@ -278,19 +309,21 @@ def restore_snapshot(draft: Draft, id: str, snapshot: str, host: Host, *, statef
 
 
 def note_map(draft: Draft, id: str, disk_map: str) -> None:
-    """Writes which map a container's files are shifted by."""
+    """Record the ID map by which a container's files are shifted on disk."""
     _note(draft, id, {"volatile.last_state.idmap": disk_map})
 
 
 def _note(draft: Draft, id: str, volatile: Mapping[str, str]) -> None:
-    """Lays `volatile.*` keys over those that there are."""
+    """Merge `volatile.*` keys into a container's status."""
     status = draft.get(STATUS, id) or Status()
     draft.put(STATUS, id, msgspec.structs.replace(status, volatile={**status.volatile, **volatile}))
 
 
 def rename(draft: Draft, id: str, new: str) -> None:
-    """Gives a stopped container another name. Its next start renders the templates for that, unless it renders those of
-    a new container."""
+    """Rename the records of a stopped container.
+
+    The next start applies the `rename` template trigger, unless another trigger is already pending.
+    """
     configuration.check_name(new, "Invalid container name")
     container = _get(draft, id)
     names.check_free(draft, new, id)
@@ -308,7 +341,11 @@ def rename(draft: Draft, id: str, new: str) -> None:
 
 
 def condemn(draft: Draft, id: str) -> None:
-    """Marks a container for deletion: its data go next, whatever happens to the daemon. NodeError when protected."""
+    """Mark a container as being deleted, so that its data is removed even if the daemon crashes.
+
+    Raises:
+        NodeError: `security.protection.delete` is set.
+    """
     found = expand(draft, id)
     if is_true(found.config.get("security.protection.delete")):
         raise NodeError("Container is protected")
@@ -316,7 +353,7 @@ def condemn(draft: Draft, id: str) -> None:
 
 
 def forget(draft: Draft, id: str) -> None:
-    """Deletes all documents of a container whose data have gone; nothing when there are none."""
+    """Delete all records of a container, if there are any, after its data was removed."""
     container = draft.get(CONTAINERS, id)
     if container is None:
         return
@@ -344,8 +381,12 @@ def transition(
     stateful: bool | None = None,
     **changed: str | None,
 ) -> None:
-    """Writes how a container is now: its state, volatile keys (`last_state__power`, None removes one) and the event.
-    `stateful`: whether the state of its processes is kept while it is stopped; None: as it was."""
+    """Record a container's state and emit the lifecycle event, if one is given.
+
+    Args:
+        stateful: Whether the stopped container has a checkpoint. None leaves this unchanged.
+        **changed: Volatile keys to set, with `__` in place of dots, as in `last_state__power`. None removes a key.
+    """
     container, status = _get(draft, id), draft.get(STATUS, id) or Status()
     keys = {f"volatile.{name.replace('__', '.')}": value for name, value in changed.items()}
     kept = {key: value for key, value in (status.volatile | keys).items() if value is not None}
@@ -359,7 +400,7 @@ def transition(
 
 
 def complete(draft: Draft, id: str, host: Host) -> None:
-    """Gives a container what it got since its creation by a profile: names and addresses of nics, another id map."""
+    """Allocate the NIC names, MAC addresses and ID map that a container needs after its profiles have changed."""
     found = expand(draft, id)
     kept = volatile.fill(draft, id, found.status.volatile, found.devices)
     if not volatile.is_map_current(host.range, found.config, kept):
@@ -369,7 +410,7 @@ def complete(draft: Draft, id: str, host: Host) -> None:
 
 
 def is_running(view: View, id: str) -> bool:
-    """Whether a container has processes; a frozen one has."""
+    """Return whether a container is recorded as running or frozen."""
     status = view.get(STATUS, id)
     return status is not None and status.state in (RUNNING, FROZEN)
 
@@ -382,7 +423,7 @@ def _get(draft: Draft, id: str) -> Container:
 
 
 def _targets(view: View, container: Container) -> set[str]:
-    """What a container refers to: its profiles, the pool of its root disk, and the networks of its own nics."""
+    """Return references to a container's profiles, its root disk's pool and the networks of its local NICs."""
     targets = {PROFILES.reference(id) for id in container.profiles}
     if container.pool:
         targets.add(POOLS.reference(view.named(POOLS, container.pool)[0]))
@@ -400,6 +441,6 @@ def _refer(draft: Draft, id: str, old: set[str], new: set[str]) -> None:
 
 
 def check_stopped(found: Expanded) -> None:
-    """Invalid with LXD's words when a container runs."""
+    """Raise Invalid if a container is not stopped."""
     if found.status.state != STOPPED:
         raise Invalid("container is running")

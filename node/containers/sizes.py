@@ -1,7 +1,8 @@
-"""Instance types: names for a number of processors and an amount of memory (spec/containers.md 2).
+"""Map instance types such as `c2-m4` or `t2.micro` to CPU and memory limits (API extension `instance_types`).
 
-Owns the form `cN-mN` and a packaged table of clouds' types; refuses to fetch LXD's longer one from the internet, since
-what a request means must not depend on what another server says today."""
+Cloud instance types come from a packaged table. Unlike LXD, this does not download a longer table, so that the meaning
+of a request never depends on another server.
+"""
 
 import re
 from functools import cache
@@ -17,8 +18,14 @@ _PART = re.compile(r"([cm])(\d+(?:\.\d+)?)")
 
 
 def limits(instance_type: str) -> dict[str, str]:
-    """The limits of `c2-m4` (or `m4-c2`), `c0.5-m0.2`, `c1` or `m8` (processors, GB), `t2.micro` or `aws:t2.micro`.
-    Invalid with LXD's words."""
+    """Return the `limits.*` keys for an instance type.
+
+    Accepts a CPU count and gigabytes of memory in either order (`c2-m4`, `c0.5-m0.2`, `c1`, `m8`), or a cloud instance
+    type (`t2.micro`, `aws:t2.micro`).
+
+    Raises:
+        Invalid: The instance type is malformed, unknown or ambiguous.
+    """
     matches = [_PART.fullmatch(part) for part in instance_type.split("-")]
     if all(matches):
         found = {match[1]: float(match[2]) for match in matches if match}
@@ -53,7 +60,7 @@ def _find(instance_type: str) -> dict[str, Any]:
 
 @cache
 def _table() -> dict[str, dict[str, dict[str, Any]]]:
-    """cloud -> type -> {cpu, mem (GB)}."""
+    """Load the packaged instance type table, which maps cloud and type name to `cpu` and `mem` in GB."""
     text = (files("lxdnode.node.containers") / "instance-types.yaml").read_text()
     table: dict[str, dict[str, dict[str, Any]]] = yaml.safe_load(text)
     return table

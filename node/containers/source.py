@@ -1,6 +1,4 @@
-"""What a new container can be made of: an image, nothing, another container, a backup, or what another server sends.
-
-Owns what each of them is known by; `creation.py` finds the one that a request names, `data.py` copies the files."""
+"""Sources of a new container: an image, another container, a snapshot, a backup, a migration, or none."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,9 +11,14 @@ from lxdnode.node.migration.messages import Subvolume
 
 @dataclass(frozen=True, kw_only=True)
 class Origin:
-    """What a new container is made of, and what it inherits from that where the request says nothing. Of this class
-    itself: an empty container. `volume`: the keys of its volume. `resources`: the names of other containers that the
-    operation is about."""
+    """The source of a new container, with the defaults that the container inherits from it.
+
+    This base class itself stands for an empty container.
+
+    Attributes:
+        volume: Configuration of the root volume.
+        resources: Names of other containers to list in the operation's resources.
+    """
 
     architecture: str = ""
     config: dict[str, str] = field(default_factory=dict)
@@ -28,14 +31,14 @@ class Origin:
 
 @dataclass(frozen=True, kw_only=True)
 class Image(Origin):
-    """An image of this cluster, by its whole fingerprint."""
+    """Container source: an image in this cluster, identified by its full fingerprint."""
 
     fingerprint: str
 
 
 @dataclass(frozen=True, kw_only=True)
 class RemoteImage(Origin):
-    """An image that is to be downloaded first; an `Image` takes its place then."""
+    """Container source: an image on a remote server. It is replaced by a local image source after the download."""
 
     source: Remote
     secret: str
@@ -43,7 +46,7 @@ class RemoteImage(Origin):
 
 @dataclass(frozen=True, kw_only=True)
 class Copy(Origin):
-    """Another container of this member, by its id, with some of its snapshots."""
+    """Container source: another container on this member, and the snapshots to copy with it."""
 
     id: str
     container: Container
@@ -52,12 +55,12 @@ class Copy(Origin):
 
 @dataclass(frozen=True, kw_only=True)
 class OtherMember(Origin):
-    """A container, or a snapshot of one, that another member has: that one sends it, as to another server."""
+    """Container source: a container or snapshot on another member, transferred with the migration protocol."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class SnapshotCopy(Origin):
-    """A snapshot (its name) of a container of this member."""
+    """Container source: a named snapshot of a container on this member."""
 
     id: str
     container: Container
@@ -66,8 +69,12 @@ class SnapshotCopy(Origin):
 
 @dataclass(frozen=True, kw_only=True)
 class Archive(Origin):
-    """The plain tarball of a backup, with the snapshots in it. `backend`: whose streams it has, "" for files.
-    `inner`: the subvolumes in its volumes, which have streams of their own."""
+    """Container source: a decompressed backup tarball and the snapshots in it.
+
+    Attributes:
+        backend: Storage driver whose send streams the backup holds, or "" for plain files.
+        inner: Nested subvolumes, each of which has its own send stream.
+    """
 
     path: Path
     snapshots: tuple[Snapshot, ...]
@@ -77,6 +84,6 @@ class Archive(Origin):
 
 @dataclass(frozen=True, kw_only=True)
 class Migration(Origin):
-    """What another server sends."""
+    """Container source: an incoming migration from another server."""
 
     sink: ContainerSink

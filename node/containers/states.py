@@ -1,7 +1,7 @@
-"""How containers are now, as GET state shows it (spec/containers.md 4): one of this member, or those of all members,
-who are asked for their own at the same time (container_full).
+"""Build the container state objects for `GET /1.0/containers/NAME/state` and for container listings.
 
-Owns the shape, who is asked and for how long; refuses to measure (`drivers/runtime/state.py` does)."""
+For a listing (API extension `container_full`), all members are queried in parallel.
+"""
 
 from collections.abc import Collection
 from typing import Any
@@ -25,18 +25,22 @@ logger = structlog.get_logger(__name__)
 
 PATH = "/internal/containers/states"
 _AT_A_TIME = 4
-"""Containers that are read at once. More threads only compete with the event loop for the interpreter lock."""
+"""Number of containers read concurrently. More threads would only compete with the event loop for the GIL."""
 _TURN = 0.25
 """Seconds after which a slow container no longer counts towards `_AT_A_TIME`."""
 _PATIENCE = 3.0
-"""Seconds, on an idle host, after which a list omits the state of a container: its root user can block the read."""
+"""Seconds, on an idle host, after which a listing omits a container's state. Container root can block the read."""
 States = dict[str, Any]
-"""State objects by the ids of their containers."""
+"""API state objects by container ID."""
 _NO_MEMORY = {"usage": 0, "usage_peak": 0, "swap_usage": 0, "swap_usage_peak": 0}
 
 
 async def read(runner: Runner, found: Expanded, outside: dict[int, str] | None = None) -> dict[str, Any]:
-    """The state object of a container of this member. `outside`: the host's interface names by index, if known."""
+    """Return the API state object of a container on this member.
+
+    Args:
+        outside: The host's interface names by index, if already known.
+    """
     live = runner.live(found.id)
     status = runner.state(found.id)
     shown: dict[str, Any] = {"status": status, "status_code": STATUS_CODES[status]}
@@ -62,7 +66,7 @@ async def read(runner: Runner, found: Expanded, outside: dict[int, str] | None =
 
 
 async def _disk(runner: Runner, found: Expanded) -> dict[str, Any]:
-    """The root disk only, and only where the driver can tell."""
+    """Return the `disk` section of a container's state: root disk usage, if the storage driver can report it."""
     used = await runner.disk_usage(found)
     return {} if used is None else {root_disk(found.devices)[0]: {"usage": used}}
 
@@ -87,9 +91,11 @@ def _interface(one: Interface, outside: dict[int, str]) -> dict[str, Any]:
 
 
 async def here(node: Node, runner: Runner, view: View) -> States:
-    """The states of the containers of this member; one that ends just now is left out.
+    """Return the states of this member's containers, omitting any that exit or time out while being read.
 
-    Each container has its own timeout. The whole list has none, because its duration grows with their number."""
+    Each container has its own timeout. There is no overall timeout, because the duration grows with the number of
+    containers.
+    """
     found: States = {}
     outside = await trio.to_thread.run_sync(interface_names)
     pending = (id for id, container in view.all(CONTAINERS) if container.member == node.member)
@@ -100,9 +106,11 @@ async def here(node: Node, runner: Runner, view: View) -> States:
             with trio.fail_after(patience):
                 found[id] = await read(runner, expand(view, id), outside)
         except trio.TooSlowError:
-            logger.warning("state of a container is left out", container=id, error=f"no response in {patience:.0f} s")
+            logger.warning(
+                "omitting container state from listing", container=id, error=f"no response in {patience:.0f} s"
+            )
         except (OSError, DriverError, NodeError) as error:
-            logger.info("state of a container is left out", container=id, error=str(error))
+            logger.info("omitting container state from listing", container=id, error=str(error))
         done.set()
 
     async def work() -> None:
@@ -118,14 +126,14 @@ async def here(node: Node, runner: Runner, view: View) -> States:
 
 
 async def of_members(node: Node, runner: Runner, view: View, members: Collection[int]) -> dict[int, States]:
-    """The states on each member that is reachable until it has responded."""
+    """Query members in parallel for their container states. Members that are or become unreachable are omitted."""
     found: dict[int, States] = {}
 
     async def ask(number: int) -> None:
         try:
             found[number] = (await node.peers.query(number, PATH)).metadata()
         except NodeError as error:
-            logger.warning("states of a member are left out", member=number, error=str(error))
+            logger.warning("omitting a member's container states from listing", member=number, error=str(error))
 
     async with trio.open_nursery() as nursery:
         for number in set(members) & node.members.reachable() - {node.member}:

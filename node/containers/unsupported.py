@@ -1,6 +1,7 @@
-"""Find the settings of a container that have no effect, and decide whether it may start with them.
+"""Find unsupported configuration keys of a container, and decide whether it may start with them.
 
-Requests cannot set such keys. They come with imports and migrations, or were stored by an earlier release."""
+API requests cannot set such keys. They arrive with imports and migrations, or were stored by an earlier release.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -16,19 +17,19 @@ from lxdnode.node.profiles.keys import CONTAINER_KEYS
 logger = structlog.get_logger(__name__)
 
 _RESTRICTIONS = ("limits.", "security.", "raw.mount.options")
-"""Prefixes of keys that restrict a container. Whole families, so that a key of a future LXD fails closed."""
+"""Prefixes of keys that restrict a container. Matching by prefix makes keys of future LXD versions fail closed."""
 _PERMISSIONS = (
     *("security.syscalls.intercept.", "security.delegate_bpf", "security.bpffs.", "security.devlxd."),
     *("security.guestapi", "security.promiscuous", "security.trusted"),
 )
-"""The exceptions: these keys grant something, so a container is safe without them."""
+"""Exceptions to the restriction prefixes: these keys grant something, so ignoring them is safe."""
 _ON_BY_DEFAULT = ("security.guestapi",)
 """Permissions that become restrictions when they are set to false."""
 
 
 @dataclass(frozen=True, order=True)
 class Setting:
-    """A configuration key of a container, or of its `device`."""
+    """A configuration key and value of a container, or of one of its devices if `device` is not empty."""
 
     device: str
     key: str
@@ -69,7 +70,7 @@ def check_start(found: Expanded) -> None:
     """Log a warning for each unsupported setting of a container that is about to start.
 
     Raises:
-        NodeError: One of them is a restriction.
+        NodeError: An unsupported setting is a restriction, which would not be enforced.
     """
     check_restrictions(found)
     for setting in find(found.config, found.devices):

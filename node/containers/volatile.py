@@ -1,6 +1,4 @@
-"""The keys that the server writes itself: addresses and names of nics, and id maps (spec/config-keys.md 4).
-
-Owns how they are drawn and claimed; refuses to apply them (the start does)."""
+"""Generate and claim the server-managed `volatile.*` keys: NIC names, MAC addresses and ID maps."""
 
 import secrets
 from collections.abc import Callable, Mapping
@@ -14,7 +12,7 @@ from lxdnode.node.store.documents import CLAIMS, Draft
 
 PREFIX = "volatile."
 MACS = "mac"
-"""The group of claims in which every generated hardware address stands."""
+"""Claim group that holds all generated MAC addresses."""
 _KEPT = ("volatile.last_state.", "volatile.idmap.")
 _OF_DEVICES = ("hwaddr", "name", "host_name")
 _NO_RANGE = "LXD doesn't have a uid/gid allocation. In this mode, only privileged containers are supported."
@@ -22,34 +20,38 @@ _FULL = "Not enough uid/gid available for the container."
 
 
 def split(config: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-    """A configuration as clients send it, in two: the keys of `Container`, and the volatile ones of `Status`."""
+    """Split a container configuration into its regular keys and its `volatile.*` keys."""
     own = {key: value for key, value in config.items() if not key.startswith(PREFIX)}
     return own, {key: value for key, value in config.items() if key.startswith(PREFIX)}
 
 
 def of_client(config: Mapping[str, str]) -> dict[str, str]:
-    """What a client may say about a container that is made: how its files are shifted is known from where they come."""
+    """Drop `volatile.last_state.idmap` from a creation request. The on-disk ID map is determined by the source."""
     return {key: value for key, value in config.items() if key != "volatile.last_state.idmap"}
 
 
 def replace(old: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
-    """The volatile keys after a client sent `given`: what says how the disk and the host are stays as it is (LXD lets
-    a client drop it, and then shifts a file system twice)."""
+    """Return the volatile keys after a client update, keeping `volatile.last_state.*` and `volatile.idmap.*`.
+
+    LXD lets a client drop these keys, and then shifts the file system twice.
+    """
     return {k: v for k, v in given.items() if not k.startswith(_KEPT)} | {
         k: v for k, v in old.items() if k.startswith(_KEPT)
     }
 
 
 def of_device(volatile: Mapping[str, str], device: str) -> dict[str, str]:
-    """The keys of one device without their prefix: `hwaddr`, `name`, `host_name`. A backup can bring any others."""
+    """Return a device's volatile `hwaddr`, `name` and `host_name`. Other keys, as from a backup, are ignored."""
     return {kind: volatile[key] for kind in _OF_DEVICES if (key := f"{PREFIX}{device}.{kind}") in volatile}
 
 
 def fill(
     draft: Draft, id: str, volatile: Mapping[str, str], devices: Mapping[str, Mapping[str, str]]
 ) -> dict[str, str]:
-    """The volatile keys with those that the nics lack, and without those of nics that are gone; addresses are claimed
-    and released along."""
+    """Return the volatile keys with missing NIC names and MAC addresses generated, and stale ones removed.
+
+    The MAC address claims are updated to match.
+    """
     kept = {key: value for key, value in volatile.items() if not _is_stale(key, value, devices)}
     for name, device in sorted(devices.items()):
         if device.get("type") not in ("nic", "infiniband"):
@@ -64,7 +66,7 @@ def fill(
 
 
 def lacks_any(volatile: Mapping[str, str], devices: Mapping[str, Mapping[str, str]]) -> bool:
-    """Whether `fill` would write a key."""
+    """Return whether any NIC still needs a generated name or MAC address."""
     return any(
         not device.get(key) and f"{PREFIX}{name}.{key}" not in volatile
         for name, device in devices.items()
@@ -74,7 +76,7 @@ def lacks_any(volatile: Mapping[str, str], devices: Mapping[str, Mapping[str, st
 
 
 def release(draft: Draft, id: str, volatile: Mapping[str, str], member: int) -> None:
-    """Gives back all that a container claimed."""
+    """Release a container's claims on MAC addresses and UID/GID ranges."""
     _claim(draft, id, _addresses(volatile), set())
     _release_slots(draft, id, member)
 
@@ -88,8 +90,13 @@ def put_back(
     old: Mapping[str, str],
     new: Mapping[str, str],
 ) -> None:
-    """Claims again what the volatile keys `old` and an expanded configuration hold, after an update had claimed for
-    the volatile keys `new`."""
+    """Restore a container's MAC address and UID/GID claims when an update is rolled back.
+
+    Args:
+        config: Expanded configuration before the update.
+        old: Volatile keys to restore.
+        new: Volatile keys that are currently claimed.
+    """
     _claim(draft, id, _addresses(new), _addresses(old))
     _release_slots(draft, id, member)
     if host is not None and _is_isolated(config):
@@ -104,14 +111,17 @@ def _is_isolated(config: Mapping[str, str]) -> bool:
 def change_member(
     draft: Draft, id: str, old: int, new: int, host: Range | None, config: Mapping[str, str], volatile: dict[str, str]
 ) -> None:
-    """Gives back the ids that a container has on the member `old`, and writes the map that it gets on `new`."""
+    """Release a container's UID/GID range on member `old`, and store its ID map for member `new` in `volatile`."""
     _release_slots(draft, id, old)
     set_map(draft, id, new, host, config, volatile)
 
 
 def _is_stale(key: str, value: str, devices: Mapping[str, Mapping[str, str]]) -> bool:
-    """Whether a key belongs to a nic that is gone, or that has a value of its own now, or is a hardware address
-    or a name that is none: it may have come with a backup, and dnsmasq or the kernel reads it."""
+    """Return whether a volatile device key is obsolete or invalid.
+
+    A key is obsolete if its NIC was removed or now sets the value explicitly. Invalid MAC addresses and names can come
+    from a backup, and must not reach dnsmasq or the kernel.
+    """
     device, _, kind = key.removeprefix(PREFIX).rpartition(".")
     if kind not in _OF_DEVICES or not device:
         return False
@@ -146,13 +156,19 @@ def _draw_address(draft: Draft) -> str:
 
 
 def _addresses(volatile: Mapping[str, str]) -> set[str]:
-    """Other texts are not claimed: one that came with a backup may be too long to be given back."""
+    """Return the valid MAC addresses among volatile keys.
+
+    Invalid values are never claimed, because one from a backup may be too long to release again.
+    """
     return {value for key, value in volatile.items() if key.endswith(".hwaddr") and _passes(mac_address, value)}
 
 
 def _claim(draft: Draft, id: str, old: set[str], new: set[str]) -> None:
-    """Claims addresses that are new and gives back old ones. One that a client set and that is taken stays unclaimed:
-    LXD lets it be, and a copy that keeps its address is a client's right."""
+    """Claim a container's new MAC addresses and release the old ones.
+
+    An address that is already claimed is allowed but stays with its owner. As in LXD, a client may keep the address in
+    a copy.
+    """
     for address in sorted(new):
         if draft.get(CLAIMS, address, MACS) is None:
             draft.claim(MACS, address, CONTAINERS.reference(id))
@@ -165,9 +181,13 @@ def _claim(draft: Draft, id: str, old: set[str], new: set[str]) -> None:
 def set_map(
     draft: Draft, id: str, member: int, host: Range | None, config: Mapping[str, str], volatile: dict[str, str]
 ) -> None:
-    """Writes the id map that the next start uses into the volatile keys. NodeError with LXD's words.
+    """Compute the ID map for a container's next start and store it in `volatile`.
 
-    An isolated container gets slots of 65,536 ids of its own, claimed per member."""
+    An isolated container claims its own slots of 65,536 IDs on its member.
+
+    Raises:
+        NodeError: The host has no free ID range, or `raw.idmap` is invalid.
+    """
     base, entries = _choose(draft, id, member, host, config)
     volatile["volatile.idmap.base"] = str(base)
     volatile["volatile.idmap.next"] = idmap.encode(entries)
@@ -175,7 +195,7 @@ def set_map(
 
 
 def is_map_current(host: Range | None, config: Mapping[str, str], volatile: Mapping[str, str]) -> bool:
-    """Whether the map that the next start uses is what the keys ask for: a profile may have changed them."""
+    """Return whether `volatile.idmap.next` still matches the configuration, which a profile may have changed."""
     found = idmap.decode(volatile.get("volatile.idmap.next", ""))
     if is_true(config.get("security.privileged")) or host is None:
         return not found
@@ -187,7 +207,7 @@ def is_map_current(host: Range | None, config: Mapping[str, str], volatile: Mapp
 
 
 MAP_KEYS = ("security.privileged", "security.idmap.isolated", "security.idmap.base", "security.idmap.size", "raw.idmap")
-"""The keys whose change makes another map."""
+"""Configuration keys that affect a container's ID map."""
 
 
 def _choose(draft: Draft, id: str, member: int, host: Range | None, config: Mapping[str, str]) -> tuple[int, IdMap]:
@@ -209,7 +229,7 @@ def _choose(draft: Draft, id: str, member: int, host: Range | None, config: Mapp
 
 
 def _with_raw(entries: IdMap, config: Mapping[str, str]) -> IdMap:
-    """A map with the ids of raw.idmap in it. NodeError with LXD's words."""
+    """Return an ID map with the `raw.idmap` entries inserted. Raise NodeError if they are invalid."""
     try:
         return idmap.insert(entries, idmap.parse_raw(config.get("raw.idmap", "")))
     except ValueError as error:
@@ -221,8 +241,10 @@ def _slots(member: int) -> str:
 
 
 def _keep_others_out(draft: Draft, id: str, member: int, host: Range, chosen: Range) -> None:
-    """Claims the slots that ids of a client's choice lie in, so that none is drawn for another container. One that is
-    taken stays with its owner: LXD looks for no overlap there."""
+    """Claim the slots covered by an explicitly chosen ID range, so that they are not allocated to other containers.
+
+    Slots that are already claimed stay with their owner. LXD does not check explicit ranges for overlap either.
+    """
     _release_slots(draft, id, member)
     taken = {int(name) for name in draft.documents(CLAIMS.name, _slots(member))}
     first = (chosen.base - host.base) // SMALLEST_RANGE
@@ -233,7 +255,10 @@ def _keep_others_out(draft: Draft, id: str, member: int, host: Range, chosen: Ra
 
 
 def _claim_slots(draft: Draft, id: str, member: int, host: Range, size: int) -> int:
-    """The first host id of enough free slots in a row; slot 0 is the part that shared maps begin with."""
+    """Claim enough consecutive free slots for `size` IDs, and return the first host ID.
+
+    Slot 0 is never allocated, because non-isolated containers' maps begin there.
+    """
     _release_slots(draft, id, member)
     taken = {int(name) for name in draft.documents(CLAIMS.name, _slots(member))}
     count = -(-size // SMALLEST_RANGE)

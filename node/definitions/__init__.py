@@ -1,2 +1,1 @@
-"""Definitions: what networks and pools have in common, a shared document with a part per member (node/DESIGN.md,
-"Networks and pools")."""
+"""Code shared by networks and storage pools, which have one cluster-wide record with per-member state."""

@@ -1,7 +1,8 @@
-"""Keeps one kind of definition on this member, and waits for the others on behalf of a request.
+"""Base reconciler for cluster-wide resources: networks and storage pools.
 
-Owns when a part is made, changed and removed and how that is reported; refuses to know what a part is made of (the
-noun's own class does)."""
+It creates, updates and deletes each resource on this member, records the result as per-member state, and lets API
+requests wait for the other members. Subclasses do the work on the host.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
@@ -27,9 +28,9 @@ logger = structlog.get_logger(__name__)
 
 CREATE_LIMIT = 10.0
 CHANGE_LIMIT = 5.0
-"""Seconds that a request waits for the members that can be reached."""
+"""Seconds for which a request waits for the reachable members."""
 OWN_LIMIT = 120.0
-"""Seconds that a request waits for its own member, whose outcome it must know."""
+"""Seconds for which a request waits for its own member, whose result it must know."""
 _TEND_EVERY = 15.0
 _LOOK = 0.25
 
@@ -37,48 +38,51 @@ T = TypeVar("T")
 
 
 class Keeper(ABC, Generic[D]):
-    """The definitions of one noun on this member. `make` and `unmake` can be repeated, and raise DriverError."""
+    """Reconciles one type of cluster-wide resource, networks or storage pools, on this member.
+
+    `make` and `unmake` must be idempotent, and raise DriverError on failure.
+    """
 
     entity: ClassVar[str]
-    """The noun in a `member_config`."""
+    """The `entity` value for this resource type in a join request's `member_config`."""
 
     def __init__(self, node: Node, noun: Noun[D]) -> None:
         self._node = node
         self._noun = noun
         self._in_force: dict[str, int] = {}
-        """Version of each definition that this process has seen in force on the host."""
+        """Version of each resource that this process has applied on the host, by ID."""
         self._settled: set[str] = set()
-        """The definitions whose parts a join has made, for the way back."""
+        """IDs of the resources created locally during a join, for rolling the join back."""
         self._left: Log | None = None
-        """The log of the cluster that this member is leaving: nothing of it is made any more."""
+        """Raft node of the cluster that this member is leaving. Its resources are no longer reconciled."""
 
     @abstractmethod
     async def make(self, record: D) -> dict[str, str]:
-        """Makes this member's part, or brings what is there in line; returns its member keys."""
+        """Create or update a resource on this host, and return its member-specific configuration."""
 
     @abstractmethod
     async def unmake(self, record: D) -> None:
-        """Removes this member's part; nothing when there is none."""
+        """Remove a resource from this host, if it exists."""
 
     def reconcilers(self) -> list[Reconciler]:
-        """What `node/reconcile/loop.py` runs."""
+        """Return the reconcilers that the daemon runs for this resource type."""
         return [Reconciler(self._noun.table.name, self._ids, self.reconcile)]
 
     async def start(self) -> None:
-        """Returns when this host was made to match once; what failed is tried again by the loop."""
+        """Reconcile every resource once at startup. Failures are logged, and the reconcile loop retries them."""
         for id in self._ids():
             try:
                 await self.reconcile(id)
             except (DriverError, OSError, NodeError) as error:
-                logger.warning("not as wanted at the start", kind=self._noun.kind, id=id, error=str(error))
+                logger.warning("failed to reconcile resource at startup", kind=self._noun.kind, id=id, error=str(error))
 
     def _ids(self) -> Iterable[str]:
-        # Removals first: a new definition may have taken the name, and with it the place on the host.
+        # Deletions first: a new resource may have taken the name, and with it the location on the host.
         found = list(self._node.store.view().all(self._noun.table))
         return [id for id, _record in sorted(found, key=lambda item: item[1].phase != "deleting")]
 
     async def reconcile(self, id: str) -> None:
-        """Makes this host match one definition, and reports it. Raises when it does not match afterwards."""
+        """Make this host match one resource's record and report the result. Raises if it still does not match."""
         async with self._node.locks.hold(f"{self._noun.kind}:{id}", "reconcile"):
             await self._reconcile(id)
 
@@ -100,7 +104,7 @@ class Keeper(ABC, Generic[D]):
             await self._node.bookmark.move()
             config = await self.make(record)
         except Exception as error:
-            # Whatever it is, the request that waits has to learn it; what nobody foresaw is logged by the loop.
+            # The waiting request must learn of any failure. The reconcile loop logs unexpected ones.
             self._in_force.pop(id, None)
             failed = msgspec.structs.replace(part, reason=str(error), seen=record.version)
             if part.state != "created":
@@ -115,10 +119,10 @@ class Keeper(ABC, Generic[D]):
         await self._report(id, Part(state="created", config=config, seen=record.version))
 
     def _check_place(self, id: str, record: D) -> None:
-        """A definition that was deleted and made again under its name waits until the old part is gone."""
+        """Raise DriverError while a deleted resource with the same name still exists on this member."""
         for other, old in self._node.store.view().all(self._noun.table):
             if other != id and old.name == record.name and str(self._node.member) in old.parts:
-                raise DriverError(f"the {self._noun.kind} {record.name} that was deleted is still being removed")
+                raise DriverError(f"the deleted {self._noun.kind} {record.name} is still being removed")
 
     async def _remove(self, id: str, record: D) -> None:
         self._in_force.pop(id, None)
@@ -132,19 +136,22 @@ class Keeper(ABC, Generic[D]):
             part = msgspec.structs.replace(record.part(me), reason=str(error), seen=record.version)
             await self._report(id, part)
             raise
-        request = f"remove part of {self._noun.kind} {record.name}"
+        request = f"remove member state of {self._noun.kind} {record.name}"
         await self._write(request, lambda draft: rules.forget(self._noun, draft, id, me))
 
     async def _is_still_to_go(self, id: str) -> bool:
-        """Old documents may show a removal that has ended, and a later definition may have the place by now."""
+        """Return, after a read barrier, whether this member must still remove a resource.
+
+        A stale database may show a deletion that has already completed, after which a newer resource took its place.
+        """
         if await self._node.store.barrier() is not None:
-            raise Unavailable(f"the cluster cannot say whether the {self._noun.kind} is still to be removed")
+            raise Unavailable(f"cannot confirm with the cluster that the {self._noun.kind} must still be removed")
         record = self._node.store.view().get(self._noun.table, id)
         return record is not None and str(self._node.member) in record.parts
 
     async def _report(self, id: str, part: Part) -> None:
         await self._write(
-            f"report part of {self._noun.kind} {self._name(id)}",
+            f"report member state of {self._noun.kind} {self._name(id)}",
             lambda draft: rules.report(self._noun, draft, id, self._node.member, part),
         )
 
@@ -155,24 +162,31 @@ class Keeper(ABC, Generic[D]):
         record = self._node.store.view().get(self._noun.table, id)
         return record.name if record else id
 
-    # What requests wait for.
+    # Waiting on behalf of API requests
 
     async def await_created(self, id: str) -> None:
-        """Returns when every member that can be reached has made its part. NodeError, naming member and reason, when
-        one failed: what was made is removed again."""
+        """Wait until every reachable member has created a resource.
+
+        Raises:
+            NodeError: A member failed, and the creation is rolled back. The message names the member and the cause.
+        """
         self._raise(await self._await_end(id, f"create {self._noun.kind} {self._name(id)}", CREATE_LIMIT))
 
     async def await_in_force(self, id: str) -> None:
-        """As `await_changed`; when a member failed, all go back to the old definition."""
+        """Wait until every reachable member has applied an update, and roll it back everywhere if one fails."""
         failed = await self._await_end(id, f"change {self._noun.kind} {self._name(id)}", CHANGE_LIMIT)
         if failed:
-            with suppress(NodeError):  # Who asked has the first reason; the members go on trying.
+            with suppress(NodeError):  # The client gets the original error. The members keep retrying.
                 await self.await_changed(id)
         self._raise(failed)
 
     async def _await_end(self, id: str, request: str, limit: float) -> dict[str, str]:
-        """Waits for the members, and finishes; returns why some failed, by their names. NodeError when the definition
-        is another one by then: the leader finishes for a member that is cut off, and the reasons are not kept."""
+        """Wait for the members, finalize the change, and return the failure reasons by member name.
+
+        Raises:
+            NodeError: The resource has changed in the meantime. The leader finalizes for a partitioned member, and the
+                failure reasons are not kept.
+        """
         begun, name = self._node.store.view().get(self._noun.table, id), self._name(id)
         await self._until(id, lambda record: rules.is_reported(record, self._reachable()), limit, keep_own=True)
         reachable = self._reachable()
@@ -186,16 +200,23 @@ class Keeper(ABC, Generic[D]):
         try:
             return await self._write(request, rule)
         except Unavailable as error:
-            # Its words are of this last step alone: that nothing was changed, or an id under which all is done again.
+            # The original message covers only this last step: it would say that nothing changed, or offer an ID for
+            # repeating everything.
             raise Unavailable(
-                f"{request}: it was begun, but this member cannot finish it now. The cluster completes it or takes it "
-                "back: look at it before you ask again"
+                f"{request}: the operation has started, but this member cannot finish it now. The cluster "
+                "will complete it or roll it back. Check its state before retrying"
             ) from error
 
     @asynccontextmanager
     async def repeatable(self, name: str, change: Callable[[Draft], object] | None = None) -> AsyncIterator[None]:
-        """Around a creation, or the rule of a `change`, that a client may repeat under its id. That its transaction was
-        committed says only that it was begun: NodeError instead of AlreadyDone unless it is in force."""
+        """Wrap a creation or update that a client may repeat with the same request ID.
+
+        A committed transaction means only that the operation has started. AlreadyDone is therefore propagated only once
+        the result is applied, and becomes NodeError otherwise.
+
+        Args:
+            change: Transaction function of the update, or None for a creation.
+        """
         try:
             yield
         except AlreadyDone:
@@ -214,10 +235,12 @@ class Keeper(ABC, Generic[D]):
             raise
 
     def _gone(self, name: str) -> NodeError:
-        return NodeError(f"{self._noun.kind} {name}: taken back, changed or deleted meanwhile; look at it")
+        return NodeError(
+            f"{self._noun.kind} {name} was rolled back, changed or deleted in the meantime. Check its current state"
+        )
 
     async def await_changed(self, id: str) -> None:
-        """Returns when every member that can be reached has the newest version in force. NodeError when one failed."""
+        """Wait until every reachable member has applied a resource's latest version. Raise NodeError if one failed."""
         record = await self._until(
             id, lambda record: rules.is_reported(record, self._reachable()), CHANGE_LIMIT, keep_own=True
         )
@@ -225,8 +248,11 @@ class Keeper(ABC, Generic[D]):
             self._raise(rules.failures(record, self._node.store.view(), self._reachable()))
 
     async def await_removed(self, id: str) -> None:
-        """Returns when every member that can be reached has removed its part. NodeError when one could not: it goes on
-        trying."""
+        """Wait until every reachable member has removed a resource.
+
+        Raises:
+            NodeError: A member failed to remove it. That member keeps retrying.
+        """
 
         def left(record: D) -> set[int]:
             return {int(number) for number in record.parts} & set(self._reachable())
@@ -246,9 +272,14 @@ class Keeper(ABC, Generic[D]):
         raise NodeError("; ".join(f"member {name}: {reason}" for name, reason in failed.items()))
 
     async def _until(self, id: str, is_done: Callable[[D], bool], limit: float, keep_own: bool = False) -> D | None:
-        """Waits until the document is gone or as wanted, at most `limit` seconds; returns it as it is then.
+        """Wait up to `limit` seconds until a record satisfies `is_done`. Return the record, or None if it was deleted.
 
-        keep_own: up to `OWN_LIMIT` for this member's own part. Unavailable when even that did not do."""
+        Args:
+            keep_own: Wait up to `OWN_LIMIT` for this member's own result.
+
+        Raises:
+            Unavailable: This member's own result did not arrive in time.
+        """
         async with self._node.log.watch(self._noun.table.name) as changes:
             begun = trio.current_time()
             while (record := self._node.store.view().get(self._noun.table, id)) is not None:
@@ -257,17 +288,21 @@ class Keeper(ABC, Generic[D]):
                 if is_done(record) or (waited >= limit and not waits):
                     return record
                 if waited >= OWN_LIMIT:
-                    raise Unavailable(f"{self._noun.kind} {record.name}: not done after {OWN_LIMIT:g} s; it goes on")
-                # A member that goes silent writes nothing, so the wait is cut into looks at who can be reached.
+                    raise Unavailable(
+                        f"{self._noun.kind} {record.name}: still in progress after {OWN_LIMIT:g} s, continuing in "
+                        "the background"
+                    )
+                # A member that goes offline writes nothing, so reachability has to be polled.
                 with trio.move_on_after(_LOOK):
                     await anext(changes)
         return None
 
     async def tend(self, own: Log) -> None:
-        """Finishes, on the leader's member, what a request began whose member has gone; runs until cancelled.
+        """On the leader, finalize changes whose requesting member has gone offline. Runs until cancelled.
 
-        What is found twice with nothing left to wait for has no living request. Nothing announces that a member will
-        not come back, hence a timer."""
+        A change that is found twice with nothing left to wait for has no live request. A timer is used because nothing
+        signals that a member will not return.
+        """
         since: dict[tuple[str, int], float] = {}
         before: set[tuple[str, int]] = set()
         while True:
@@ -282,7 +317,10 @@ class Keeper(ABC, Generic[D]):
             before = due
 
     def _may_be_awaited(self, record: D, seconds: float) -> bool:
-        """Whether a request may still wait for a slow member. Its failure would be told as a success otherwise."""
+        """Return whether a request may still be waiting for a slow member.
+
+        Finalizing too early would report that member's failure as a success.
+        """
         return record.phase != "deleting" and seconds < OWN_LIMIT and not rules.is_reported(record, self._reachable())
 
     async def _finish(self, id: str) -> None:
@@ -295,36 +333,40 @@ class Keeper(ABC, Generic[D]):
         try:
             await self._write(f"finish {self._noun.kind} {self._name(id)}", rule)
         except NodeError as error:
-            # The lead or the quorum was lost meanwhile: who leads next goes on.
-            logger.info("not finished", kind=self._noun.kind, id=id, error=str(error))
+            # Leadership or quorum was lost. The next leader continues.
+            logger.info("failed to finalize resource change", kind=self._noun.kind, id=id, error=str(error))
 
-    # Members that come and go.
+    # Cluster membership changes
 
     def definitions(self, view: View | None = None) -> dict[str, tuple[str, dict[str, str]]]:
-        """Name -> (driver, configuration without member keys) of what a joining member must have."""
+        """Return (driver, cluster-wide configuration) by name for the resources that a joining member must have."""
         found = rules.shared(self._noun, view or self._node.store.view())
         return {name: (getattr(record, "driver", ""), dict(record.config)) for name, record in found.items()}
 
     def member_keys(self, view: View) -> Iterator[tuple[str, str]]:
-        """(name, key) of each key that a joining member may give a value for: those that this member has."""
+        """Yield (resource name, key) for each member-specific key that this member has and a joining member may set."""
         for name, record in sorted(rules.shared(self._noun, view).items()):
             for key in sorted(record.part(self._node.member).config):
                 if not key.startswith("volatile."):
                     yield name, key
 
     def add_member(self, draft: Draft, number: int, joiner: Joiner) -> None:
-        """Gives a joining member its part of every definition."""
+        """Add per-member state for a joining member to every resource."""
         rules.add_member(self._noun, draft, number, lambda name: member_values(joiner, self.entity, name))
 
     def check_removable(self, view: View, number: int) -> None:
-        """Nothing stands in the way: the other members have the same."""
+        """Allow any member's removal: the other members have the same resources."""
 
     def remove_member(self, draft: Draft, number: int) -> None:
-        """Drops a member's parts."""
+        """Delete a removed member's state from every resource."""
         rules.remove_member(self._noun, draft, number)
 
     async def settle_own(self) -> None:
-        """Makes this member's part of everything, as a part of its join. NodeError when one cannot be made."""
+        """Create every resource on this host as part of joining a cluster.
+
+        Raises:
+            NodeError: A resource cannot be created.
+        """
         self._in_force.clear()
         self._settled.clear()
         for id in self._ids():
@@ -332,11 +374,15 @@ class Keeper(ABC, Generic[D]):
             record = self._node.store.view().get(self._noun.table, id)
             part = record.part(self._node.member) if record else None
             if record is not None and part is not None and part.reason:
-                raise NodeError(f"{self._noun.kind} {record.name} cannot be made on this server: {part.reason}")
+                raise NodeError(f"{self._noun.kind} {record.name} cannot be created on this server: {part.reason}")
 
     async def remove_own(self, only_settled: bool = False, kept: Collection[str] = ()) -> None:
-        """Removes this member's parts: of everything when it leaves, `only_settled` of what `settle_own` has made.
-        Those with the names `kept` stay."""
+        """Remove resources from this host when it leaves the cluster or a join is rolled back.
+
+        Args:
+            only_settled: Remove only the resources that were created during the join.
+            kept: Names of resources to keep.
+        """
         self._left = None if only_settled else self._node.log
         for id, record in self._node.store.view().all(self._noun.table):
             if (not only_settled or id in self._settled) and record.name not in kept:

@@ -1,4 +1,4 @@
-"""What is replicated of a definition: the shared configuration, a phase, and a part per member."""
+"""Database records of cluster-wide resources (networks and storage pools) and their per-member state."""
 
 from dataclasses import dataclass
 from typing import Generic, Literal, TypeVar
@@ -7,15 +7,28 @@ from lxdnode.drivers.config import Table as Keys
 from lxdnode.node.store.documents import Record, Table
 
 Phase = Literal["defined", "creating", "created", "deleting"]
-"""defined: LXD's two-step way, members were named but nothing is made. creating: every member makes its part, and one
-that fails turns it into deleting. created: members that were away make theirs when they are back. deleting: its name
-is free, and it goes when the last member has removed its part."""
+"""Lifecycle phase of a network or storage pool.
+
+defined: members were named with `--target` in LXD's two-step creation, but nothing exists on the hosts yet.
+
+creating: every member is creating the resource. A failure on any member changes the phase to deleting.
+
+created: members that were offline create the resource when they return.
+
+deleting: the name is free again. The record is deleted once the last member has removed the resource.
+"""
 PartState = Literal["pending", "created", "errored"]
 
 
 class Part(Record, frozen=True):
-    """One member's part. `config`: its values of the member keys. `seen`: the version of the definition that it acted
-    upon last; `reason`: why that failed, "" when it is in force. One that was never made is pending or errored."""
+    """One member's state for a network or storage pool.
+
+    Attributes:
+        state: `pending` or `errored` if the member has never created the resource.
+        reason: Why the last attempt failed, or "" if it succeeded.
+        config: The member-specific configuration keys.
+        seen: The resource version that the member last tried to apply.
+    """
 
     state: PartState = "pending"
     reason: str = ""
@@ -24,7 +37,11 @@ class Part(Record, frozen=True):
 
 
 class Replaced(Record, frozen=True):
-    """What a definition was before a change. `own`: the values of the member keys by member number."""
+    """The previous description and configuration of a network or pool, for rolling back an update.
+
+    Attributes:
+        own: The member-specific configuration keys, by member ID.
+    """
 
     description: str = ""
     config: dict[str, str] = {}
@@ -32,8 +49,13 @@ class Replaced(Record, frozen=True):
 
 
 class Definition(Record, frozen=True):
-    """`parts` is by member number; `version` counts the changes of the configuration. `replaced`: while members put a
-    change in force, for the case that one cannot."""
+    """Base record of a cluster-wide network or storage pool.
+
+    Attributes:
+        version: Incremented by each change that members must apply.
+        parts: Per-member state, by member ID.
+        replaced: The previous settings, kept while members apply an update in case one of them fails.
+    """
 
     name: str
     description: str = ""
@@ -44,11 +66,11 @@ class Definition(Record, frozen=True):
     replaced: Replaced | None = None
 
     def part(self, member: int) -> Part:
-        """A member's part; one that does not exist is still to be made."""
+        """Return a member's state for this resource, which is pending if none is recorded."""
         return self.parts.get(str(member), Part())
 
     def whole(self, member: int) -> dict[str, str]:
-        """The configuration as a member sees it, its own keys included."""
+        """Return the resource's configuration on a member, including the member-specific keys."""
         return self.config | self.part(member).config
 
 
@@ -57,7 +79,7 @@ D = TypeVar("D", bound=Definition)
 
 @dataclass(frozen=True)
 class Words:
-    """What LXD calls a refusal for one noun; `{...}` is filled in."""
+    """LXD's error message templates for one resource type."""
 
     twice: str
     not_pending: str
@@ -67,7 +89,7 @@ class Words:
 
 @dataclass(frozen=True)
 class Noun(Generic[D]):
-    """One kind of definition: its documents, the kind of its names, its configuration keys, and LXD's words."""
+    """Describes a resource type: its table, name index, configuration keys and error messages."""
 
     table: Table[D]
     kind: str

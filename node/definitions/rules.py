@@ -1,7 +1,4 @@
-"""What may happen to a definition, as changes of its document (spec/clustering.md 5, node/DESIGN.md, "Networks and
-pools").
-
-Owns phases and parts; refuses to know what a part is made of, and to wait (`keeper.py` does)."""
+"""Transaction functions for the phases and per-member state of networks and storage pools."""
 
 import uuid
 from collections.abc import Callable, Collection, Mapping
@@ -17,17 +14,17 @@ from lxdnode.node.store.documents import Draft, View
 
 
 def serving(view: View) -> list[int]:
-    """The numbers of the members that serve."""
+    """Return the IDs of the active cluster members."""
     return [member.number for member in members(view)]
 
 
 def concerned(view: View) -> list[int]:
-    """The numbers of the members that have a part of each definition: those that are joining as well."""
+    """Return the IDs of the members that must have every network and pool, including joining members."""
     return sorted(member.number for _id, member in view.all(MEMBERS) if member.phase != "removed")
 
 
 def define(noun: Noun[D], draft: Draft, fresh: D, member: int, config: Mapping[str, str]) -> None:
-    """Names a member for a definition that a later request creates. `fresh` is used when it is the first one."""
+    """Define a pending resource on one member, as `--target` does. `fresh` is stored if the resource is new."""
     for key in sorted(config):
         if (declared := noun.keys.find(key)) is None or not declared.member:
             raise NodeError(f"Config key '{key}' may not be used as node-specific key")
@@ -44,9 +41,11 @@ def define(noun: Noun[D], draft: Draft, fresh: D, member: int, config: Mapping[s
 
 
 def begin(noun: Noun[D], draft: Draft, fresh: D, me: int) -> str:
-    """Has every member make its part: of what was defined for all of them, or in one step; returns the id.
+    """Begin creating a resource on all members, and return its ID.
 
-    `fresh.config` may have member keys only where there is one member."""
+    The resource is either new or already defined on every member. `fresh.config` may contain member-specific keys only
+    if there is a single member.
+    """
     present, config = serving(draft), filled(fresh.config)
     own = noun.keys.member_keys(config)
     if len(present) > 1 and own:
@@ -84,8 +83,11 @@ def _name(noun: Noun[D], draft: Draft, name: str) -> str:
 
 
 def report(noun: Noun[D], draft: Draft, id: str, member: int, part: Part) -> None:
-    """Writes what a member did for its part; nothing when the definition is gone, or the part is as it was. What was
-    done for an older version says nothing any more: another report follows."""
+    """Record a member's result for a resource.
+
+    Does nothing if the resource is gone or the state is unchanged. A result for an older version is ignored, since
+    another report will follow.
+    """
     record = draft.get(noun.table, id)
     if record is None or part.seen != record.version or record.parts.get(str(member)) == part:
         return
@@ -94,9 +96,10 @@ def report(noun: Noun[D], draft: Draft, id: str, member: int, part: Part) -> Non
 
 
 def finish(noun: Noun[D], draft: Draft, id: str, reachable: Collection[int]) -> dict[str, str]:
-    """Ends a creation or a change, which is taken back when a member failed; returns the reasons by member name.
+    """Finalize a creation or update, rolling it back if a member failed. Return the failure reasons by member name.
 
-    Members that cannot be reached are not waited for, and one that has not reported is taken as such."""
+    Unreachable members and members that have not reported are ignored.
+    """
     record = draft.get(noun.table, id)
     if record is None or not is_unfinished(record) or record.phase == "deleting":
         return {}
@@ -111,12 +114,12 @@ def finish(noun: Noun[D], draft: Draft, id: str, reachable: Collection[int]) -> 
 
 
 def is_unfinished(record: D) -> bool:
-    """Whether a request, or whoever finishes it in its place, has still to say how it ends."""
+    """Return whether a resource has a creation, update or deletion that is not finalized yet."""
     return record.phase in ("creating", "deleting") or record.replaced is not None
 
 
 def _restored(record: D, before: Replaced) -> D:
-    """A definition as it was, for members to put in force again."""
+    """Return a resource with its previous settings restored as a new version for members to apply."""
     parts = {
         number: msgspec.structs.replace(part, config=before.own.get(number, part.config))
         for number, part in record.parts.items()
@@ -132,7 +135,7 @@ def _restored(record: D, before: Replaced) -> D:
 
 
 def failures(record: D, view: View, concerned: Collection[int]) -> dict[str, str]:
-    """Why members failed at the newest version, by member name."""
+    """Return the reasons why the given members failed to apply a resource's latest version, by member name."""
     return {
         name_of(view, int(number)): part.reason
         for number, part in sorted(record.parts.items())
@@ -141,21 +144,29 @@ def failures(record: D, view: View, concerned: Collection[int]) -> dict[str, str
 
 
 def is_reported(record: D, concerned: Collection[int]) -> bool:
-    """Whether each of these members has acted upon the newest version."""
+    """Return whether all the given members have reported a result for a resource's latest version."""
     return all(record.part(number).seen == record.version for number in concerned)
 
 
 def change(noun: Noun[D], draft: Draft, id: str, description: str, config: Mapping[str, str], acts: bool) -> None:
-    """Gives a definition another configuration (without member keys); `acts`: members have something to do for it, and
-    `finish` must follow. Invalid for one that is not there yet. Unavailable while another change is not finished, since
-    that may be taken back."""
+    """Replace a resource's description and cluster-wide configuration.
+
+    Args:
+        acts: Members must apply the change, and `finish` must be called afterwards.
+
+    Raises:
+        Invalid: The resource is not in the created state.
+        Unavailable: Another update is in progress and may still be rolled back.
+    """
     record = draft.get(noun.table, id)
     if record is None:
         raise NotFound
     if record.phase != "created":
         raise Invalid(f"Cannot update {noun.kind} {record.name} when not in created state")
     if record.replaced is not None:
-        raise Unavailable(f"The {noun.kind} {record.name} is being changed by somebody else: try again after that")
+        raise Unavailable(
+            f"The {noun.kind} {record.name} is being updated by another request: try again when that has finished"
+        )
     changed = msgspec.structs.replace(record, description=description, config=dict(config))
     if acts:
         own = {number: part.config for number, part in record.parts.items()}
@@ -166,7 +177,10 @@ def change(noun: Noun[D], draft: Draft, id: str, description: str, config: Mappi
 
 
 def condemn(noun: Noun[D], draft: Draft, id: str) -> None:
-    """Has every member remove its part. The name is free at once; what was only defined is gone at once."""
+    """Mark a resource for removal on every member, and free its name immediately.
+
+    A resource that was only defined is deleted at once.
+    """
     record = draft.get(noun.table, id)
     if record is None or record.phase == "deleting":
         return
@@ -174,15 +188,17 @@ def condemn(noun: Noun[D], draft: Draft, id: str) -> None:
     if record.phase == "defined":
         draft.delete(noun.table, id)
         return
-    # Members without a part are asked as well: one may have been stopped between making it and saying so.
+    # Include members without recorded state: one may have stopped after creating the resource but before reporting it.
     parts = {str(number): record.part(number) for number in concerned(draft)}
     condemned = msgspec.structs.replace(record, phase="deleting", version=record.version + 1, parts=parts)
     draft.put(noun.table, id, condemned)
 
 
 def forget(noun: Noun[D], draft: Draft, id: str, member: int | None) -> None:
-    """Drops the part that a member has removed, and those of members that were removed from the cluster; the
-    definition goes with the last one."""
+    """Drop the state of a member that has removed a resource, and of members that left the cluster.
+
+    The record is deleted when no member state remains.
+    """
     record = draft.get(noun.table, id)
     if record is None or record.phase != "deleting":
         return
@@ -195,29 +211,29 @@ def forget(noun: Noun[D], draft: Draft, id: str, member: int | None) -> None:
 
 
 def locations(record: D, view: View) -> list[str]:
-    """The names of the members for which it is defined, sorted."""
+    """Return the sorted names of the members on which a resource is defined."""
     known = [number for number in serving(view) if record.phase != "defined" or str(number) in record.parts]
     return sorted(name_of(view, number) for number in known)
 
 
 def status(record: D) -> str:
-    """LXD's word for the state of the whole: `Unknown` is how an errored one reads."""
+    """Return a resource's API status: `Pending`, `Created`, or `Unknown` if it is errored or being deleted."""
     if record.phase in ("defined", "creating"):
         return "Pending"
     errored = any(part.state == "errored" for part in record.parts.values())
     return "Unknown" if errored or record.phase == "deleting" else "Created"
 
 
-# Members that come and go.
+# Cluster membership changes
 
 
 def shared(noun: Noun[D], view: View) -> dict[str, D]:
-    """Name -> definition of all that a joining member must have."""
+    """Return the resources that a joining member must have, by name."""
     return {record.name: record for _id, record in view.all(noun.table) if record.phase in ("creating", "created")}
 
 
 def add_member(noun: Noun[D], draft: Draft, number: int, values: Callable[[str], Mapping[str, str]]) -> None:
-    """Gives a joining member its part of every definition, with the member keys that `values(name)` has for it."""
+    """Add a joining member's state to every resource. `values` returns its member-specific keys by resource name."""
     for id, record in list(draft.all(noun.table)):
         if record.phase in ("creating", "created"):
             config = filled(values(record.name))
@@ -227,7 +243,7 @@ def add_member(noun: Noun[D], draft: Draft, number: int, values: Callable[[str],
 
 
 def remove_member(noun: Noun[D], draft: Draft, number: int) -> None:
-    """Drops the parts of a member that leaves; what only it still had to remove is gone."""
+    """Drop a removed member's state from every resource, and delete those that were waiting only for that member."""
     for id, record in list(draft.all(noun.table)):
         parts = {one: part for one, part in record.parts.items() if one != str(number)}
         if not parts and record.phase == "deleting":
@@ -237,7 +253,7 @@ def remove_member(noun: Noun[D], draft: Draft, number: int) -> None:
 
 
 def set_own(noun: Noun[D], draft: Draft, id: str, member: int, config: Mapping[str, str]) -> None:
-    """Gives a member its member keys."""
+    """Set the member-specific configuration of a resource for one member."""
     record = draft.get(noun.table, id)
     if record is not None and record.part(member).config != config:
         part = msgspec.structs.replace(record.part(member), config=dict(config))

@@ -1,1 +1,1 @@
-"""The history: what was changed, when, by whom and from what to what."""
+"""Audit history of database changes: what changed, when, who requested it, and the old and new values."""

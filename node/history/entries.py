@@ -1,6 +1,4 @@
-"""What a person reads of the history: a row for each change, with its documents before and after.
-
-Owns the rows, which of them a question selects, and what is never shown; refuses to know where the files are."""
+"""Query the change history and render its entries for users, with secrets redacted."""
 
 import re
 from collections import deque
@@ -25,9 +23,9 @@ from lxdnode.raft.transaction import Put, Transaction
 
 HIDDEN = "(hidden)"
 LARGE = 16 * 1024
-"""Bytes of a document above which only its size is shown."""
+"""For records larger than this many bytes, the history shows only the size."""
 MOST = 1000
-"""Rows of one answer."""
+"""Maximum number of history entries in one response."""
 _DIGITS = 18
 _NAME_KINDS = {
     "containers/([^/]+)": "container",
@@ -42,7 +40,7 @@ _NAME_KINDS = {
 
 
 class Alteration(msgspec.Struct, frozen=True):
-    """A document, `table/group/name`, as it was and as it is now; null where there was or is none."""
+    """Old and new value of the record `table/group/name`. A value is null if the record did not exist."""
 
     key: str
     before: Any
@@ -50,8 +48,11 @@ class Alteration(msgspec.Struct, frozen=True):
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One change: the index of the log that brought it, when (RFC 3339), who asked which member for what, the
-    documents that it wrote and the lifecycle events that it meant. Several can have one index; `place` counts them."""
+    """One committed transaction in the history, with the records it wrote and the lifecycle events it emitted.
+
+    `index` is its Raft log index, and `place` is its position among the transactions at that index. `at` is an RFC 3339
+    time, `author` is the requestor, and `member` is the member that received the request.
+    """
 
     index: int
     place: int
@@ -64,8 +65,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class Found(msgspec.Struct, frozen=True):
-    """Rows in the order of their indexes, and the parts of the log between them that are not known here: behind the
-    first index of each pair, up to the second."""
+    """Result of a history query: entries in log order, and the index ranges (start, end] missing on this member."""
 
     entries: list[Entry]
     gaps: list[tuple[int, int]]
@@ -73,10 +73,16 @@ class Found(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Question:
-    """Which rows: behind `since`, up to `until` (indexes or seconds since the epoch), of one object or author.
+    """Filter for a history query.
 
-    `forward`: the first `limit` of them, all of one index or none; else the last `limit`. `ids` are those that the
-    object's name stands for now. Times are exact, indexes are behind the one given."""
+    Attributes:
+        since: Log index after which entries are returned.
+        until: Last log index to return.
+        since_at: Earliest Unix time, inclusive.
+        until_at: Latest Unix time, inclusive.
+        forward: Return the first `limit` entries, never splitting a log index, instead of the last `limit`.
+        ids: IDs that the name of `object` currently refers to.
+    """
 
     since: int = 0
     until: int | None = None
@@ -92,8 +98,14 @@ class Question:
 
 
 def ask(values: Mapping[str, str], view: View) -> Question:
-    """The question that parameters ask: since, until (INDEX or time), object (a URL, `table/group/name` or an id),
-    author, limit. With `since` the first rows behind it are answered, else the last. Invalid with what is wrong."""
+    """Parse the URL parameters of a history query.
+
+    The parameters are `since` and `until` (log index or time), `object` (URL, table/group/name or ID), `author` and
+    `limit`. With `since`, the query selects the oldest matching entries; otherwise the newest.
+
+    Raises:
+        Invalid: A parameter is malformed.
+    """
     since, since_at = _moment("since", values.get("since", ""))
     until, until_at = _moment("until", values.get("until", ""))
     object = _canonical(values.get("object", "").rstrip("/"))
@@ -116,7 +128,7 @@ def ask(values: Mapping[str, str], view: View) -> Question:
 
 
 def _moment(name: str, text: str) -> tuple[int | None, float | None]:
-    """An index, or a time; without a zone it is UTC."""
+    """Parse a log index or an ISO 8601 time (UTC by default) into (index, None) or (None, Unix time)."""
     if not text:
         return None, None
     if text.isdecimal() and len(text) <= _DIGITS:
@@ -129,7 +141,7 @@ def _moment(name: str, text: str) -> tuple[int | None, float | None]:
 
 
 def find(disk: Disk, question: Question, more: Sequence[list[Chunk]] = ()) -> Found:
-    """The rows of the history on a disk, and behind it of `more` chunks, that a question asks for."""
+    """Run a history query against the history files on `disk`, followed by the newer chunks in `more`."""
     seen: list[Chunk] = []
     former = _former_ids(chain(archive.forwards(disk, question.since), more), question.names)
     question = replace(question, ids=question.ids | former)
@@ -153,7 +165,7 @@ def find(disk: Disk, question: Question, more: Sequence[list[Chunk]] = ()) -> Fo
 
 
 def _first(segments: Iterable[list[Chunk]], question: Question) -> list[Entry]:
-    """The first rows, of segments from the oldest on."""
+    """Return the oldest matching history entries. `segments` must be ordered oldest first."""
     found: list[Entry] = []
     for chunks in segments:
         for one in _candidates(chunks, question):
@@ -164,7 +176,7 @@ def _first(segments: Iterable[list[Chunk]], question: Question) -> list[Entry]:
 
 
 def _last(segments: Iterable[list[Chunk]], question: Question) -> list[Entry]:
-    """The last rows, of segments from the newest on; in the order in which they came to be."""
+    """Return the newest matching history entries in chronological order. `segments` must be ordered newest first."""
     found = deque[Entry]()
     for chunks in segments:
         for one in reversed(list(_candidates(chunks, question))):
@@ -248,7 +260,7 @@ def _key(write: Any) -> str:
 
 
 def render(index: int, place: int, transaction: Transaction, before: Iterable[bytes | None]) -> Entry:
-    """A transaction that was carried out, as a row."""
+    """Render a committed transaction as a history entry."""
     return Entry(
         index,
         place,
@@ -266,7 +278,7 @@ def render(index: int, place: int, transaction: Transaction, before: Iterable[by
 
 
 def _shown(write: Any, value: bytes | None) -> Any:
-    """A document as a person may see it."""
+    """Return a record's value for display: redacted, or just its size if it is large."""
     if value is None:
         return None
     if len(value) > LARGE:
@@ -275,7 +287,7 @@ def _shown(write: Any, value: bytes | None) -> Any:
 
 
 def readable(table: str, name: str, value: bytes) -> Any:
-    """What a document holds, without the secrets of settings and the cluster's private key."""
+    """Decode a stored record, redacting secret settings and the cluster's private key."""
     if table == SETTINGS.name and name in SECRETS:
         return HIDDEN
     decoded = msgspec.msgpack.decode(value)

@@ -1,6 +1,4 @@
-"""The history of this member: replayed from any index on, made whole with what other members know, and pruned.
-
-Owns when a peer is asked, and what counts as a gap; `raft/archive.py` has the files, `entries.py` the rows."""
+"""Replay this member's change history from any log index, backfill gaps from other members, and prune it."""
 
 import time
 from collections import deque
@@ -30,23 +28,26 @@ logger = structlog.get_logger(__name__)
 DAY = 86400.0
 DAYS = "cluster.history_days"
 LOOK_EVERY = 3600.0
-"""Seconds between two looks at what has become too old."""
+"""Seconds between checks for expired history."""
 AGAIN = 60.0
-"""Seconds after which members that could not be asked for what is missing are asked again, once they are heard."""
+"""Seconds before retrying a backfill from members that were unreachable, once they are back."""
 _ASK_LIMIT = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """What happened behind `after`, up to `index`, is not known to any member that could be asked."""
+    """A log index range (`after`, `index`] whose changes no reachable member has in its history."""
 
     after: int
     index: int
 
 
 class Replay:
-    """Iterating gives every Change behind an index once and in order, or the Gap in its place; then what comes. It
-    ends when the log is not the store any more. Nothing is held for a reader that takes its time."""
+    """Async iterator over all changes after a log index, in order, followed by new changes as they are applied.
+
+    Missing ranges are yielded as `Gap`. Iteration ends when the Raft node stops. New changes are not buffered for a
+    slow reader.
+    """
 
     def __init__(self, history: "History", own: Log, after: int) -> None:
         self._history = history
@@ -68,7 +69,7 @@ class Replay:
 
 
 class History:
-    """What this member knows of the past."""
+    """Query, replay and maintenance of this member's change history."""
 
     def __init__(self, store: Store, peers: Peers) -> None:
         self._store = store
@@ -78,11 +79,11 @@ class History:
         self._unknown: set[tuple[int, int]] = set()
 
     def replay(self, own: Log, after: int) -> Replay:
-        """Everything behind an index of the store, and what comes."""
+        """Return an iterator over all past and future changes after log index `after`."""
         return Replay(self, own, max(after, archive.BEGINNING))
 
     async def behind(self, own: Log, after: int) -> Sequence[Change | Gap]:
-        """The next part of what was applied behind an index, which must not be the newest."""
+        """Return the next batch of changes or gaps after log index `after`, which must be below the applied index."""
         recent = own.changes_since(after)
         if recent is not None:
             return recent
@@ -97,30 +98,38 @@ class History:
         return told or [Gap(after, own.state.index)]
 
     async def find(self, values: dict[str, str]) -> msgspec.Raw:
-        """The rows that parameters ask for (`entries.ask`), none older than the setting allows: `entries.Found` as
-        JSON, which may be large. Invalid."""
+        """Run a history query given as URL parameters, and return the result as encoded JSON.
+
+        Entries older than `cluster.history_days` are omitted.
+
+        Raises:
+            Invalid: A parameter is malformed.
+        """
         question = entries.ask(values, self._store.view())
         question = replace(question, since_at=max(question.since_at, self._oldest()))
         return await self._store.log.past.read(lambda disk: msgspec.Raw(msgspec.json.encode(find(disk, question))))
 
     async def chunks(self, after: int, until: int) -> bytes:
-        """What this member knows behind an index up to another one, or a first part of it, for another member."""
+        """Return the first page of encoded history in the index range (`after`, `until`], for a peer's backfill."""
         return b"".join(map(archive.encode, archive.clip(await self._store.log.past.page(after), after, until)))
 
     async def tend(self, own: Log) -> None:
-        """Prunes the history and makes it whole, until cancelled."""
+        """Prune expired history and backfill gaps from other members, until cancelled."""
         if own.past.unread is not None:
-            logger.error("a part of the history cannot be read, and is missing here", error=str(own.past.unread))
+            logger.error(
+                "cannot read a history file; its entries are missing on this member", error=str(own.past.unread)
+            )
         missed = set(self._others(own))
         async with own.watch(SETTINGS.name) as news:
             while True:
                 try:
                     await own.past.prune(self._oldest())
-                    if missed & self._heard(own):  # To look for gaps reads all files: not while nobody has come back.
+                    # Finding gaps reads all files, so do it only when a member has come back.
+                    if missed & self._heard(own):
                         self._unknown.clear()
                         missed = await self._mend(own)
-                except OSError as error:  # it stops nothing else
-                    logger.warning("the history cannot be tended", error=str(error))
+                except OSError as error:  # Not fatal.
+                    logger.warning("failed to prune or backfill the history", error=str(error))
                 with trio.move_on_after(AGAIN if missed else LOOK_EVERY):
                     async for change in news:
                         if isinstance(change, Reset):
@@ -129,11 +138,11 @@ class History:
                             break
 
     def _oldest(self) -> float:
-        """The time before which nothing is kept."""
+        """Return the Unix time before which history has expired."""
         return time.time() - self._settings.number(DAYS) * DAY
 
     async def _mend(self, own: Log) -> set[int]:
-        """Asks the others for what is missing here; which of them could not be asked."""
+        """Backfill gaps in the history from other members, and return the IDs of those that could not be queried."""
         missed = set[int]()
         async with self._mending:
             gaps = await own.past.gaps()
@@ -142,47 +151,52 @@ class History:
                     for after, until in filter(self._is_unasked, gaps):
                         await self._fetch(own, number, after, until)
                 except (NodeError, OSError, trio.TooSlowError) as error:
-                    logger.info("a member does not tell what is missing here", member=number, error=str(error))
+                    logger.info("failed to fetch missing history from a member", member=number, error=str(error))
                     missed.add(number)
                 gaps = gaps and await own.past.gaps()
             self._unknown.update(gaps)
         return missed
 
     def _is_unasked(self, gap: tuple[int, int]) -> bool:
-        """Whether nobody was asked for a gap. That before the first change known here only grows as it is pruned: it is
-        asked for once."""
+        """Return whether a history gap has not been requested from the other members yet.
+
+        The gap at the start of the history is requested only once, because pruning keeps extending it.
+        """
         front = gap[0] == archive.BEGINNING and any(after == archive.BEGINNING for after, _ in self._unknown)
         return not front and gap not in self._unknown
 
     def _others(self, own: Log) -> list[int]:
-        """The other members, those first that were heard last."""
+        """Return the IDs of the other members, most recently heard from first."""
         ages = own.liveness()
         others = [one.number for one in members(self._store.view()) if one.number != self._store.member]
         return sorted(others, key=lambda number: ages.get(number, float("inf")))
 
     def _heard(self, own: Log) -> set[int]:
-        """The members that were heard since the last try."""
+        """Return the IDs of the members heard from within the backfill retry interval."""
         return {number for number, age in own.liveness().items() if age < AGAIN}
 
     async def _fetch(self, own: Log, number: int, after: int, until: int) -> None:
-        """Takes over what a member knows of a gap."""
+        """Copy the history for the index range (`after`, `until`] from one member, as far as that member has it."""
         while after < until:
             path = f"/internal/history/chunks?after={after}&until={until}"
             with trio.fail_after(_ASK_LIMIT):
                 answer = await self._peers.request(number, "GET", path)
             if answer.status != 200:
                 answer.metadata()
-                raise NodeError(f"member {number}: unexpected answer {answer.status}")
+                raise NodeError(f"member {number}: unexpected response status {answer.status}")
             chunks = _connected(archive.clip(archive.decode(answer.body), after, until))
             if not chunks:
                 return
             await own.past.insert(chunks)
             after = chunks[-1].index
-            logger.info("what was missing in the history is here now", member=number, index=after)
+            logger.info("fetched missing history from a member", member=number, index=after)
 
 
 def _told(disk: Disk, after: int) -> list[Change | Gap] | None:
-    """The next part of what the files tell of what is behind an index, or the gap that is there; None at their end."""
+    """Read the next page of changes after a log index from the history files, or the gap that follows it.
+
+    Returns None at the end of the history.
+    """
     page = next(archive.forwards(disk, after), None)
     if page is None:
         return None
@@ -193,7 +207,7 @@ def _told(disk: Disk, after: int) -> list[Change | Gap] | None:
 
 
 def _connected(chunks: list[Chunk]) -> list[Chunk]:
-    """The first chunks, as far as each begins where the one before ends."""
+    """Return the leading history chunks, up to the first gap between two of them."""
     for place in range(1, len(chunks)):
         if chunks[place].after != chunks[place - 1].index:
             return chunks[:place]

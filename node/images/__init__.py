@@ -1,1 +1,1 @@
-"""Images: their documents and aliases, this member's files, and fetching those of others."""
+"""Images: database records, aliases, local files, and transfers between members and servers."""

@@ -1,7 +1,4 @@
-"""An image as the body of a message (spec/images.md 3 and 6): one file as it is, or the two halves of a split image as
-multipart.
-
-Owns that form, as it is sent and as it comes; refuses to know who gets it, and to judge what has arrived."""
+"""Encode and decode images as HTTP bodies: a unified image as one file, and a split image as multipart."""
 
 import os
 import uuid
@@ -19,20 +16,20 @@ from lxdnode.node.errors import Invalid
 from lxdnode.node.images.files import PARTS, Files
 
 _BLOCK = 128 * 2**10
-"""Bytes that are read at once. Each client that takes nothing holds so much, and more on its way to the socket."""
+"""Bytes read at a time. Each stalled client holds this much memory, plus what is buffered for its socket."""
 Write = Callable[[str, bytes], Awaitable[None]]
-"""Takes the next bytes of a part (`metadata`, which is all of a unified image, or `rootfs`)."""
+"""Callback that receives the next bytes of an image part: `metadata`, which is all of a unified image, or `rootfs`."""
 _MULTIPART = "multipart/form-data"
 _LIMIT = 1 << 20
-"""Bytes that the decoder may keep without a part that they belong to: a server of images chooses what it sends."""
+"""Maximum bytes that the multipart decoder may buffer outside any part. The image server is untrusted."""
 _LONGEST_BOUNDARY = 70
-"""As RFC 2046 5.1.1 says. The decoder may compare all of it at each byte of a body."""
+"""The limit from RFC 2046 section 5.1.1. The decoder may compare the whole boundary at each byte of a body."""
 _INVALID = "Invalid multipart image"
 
 
 @dataclass(frozen=True)
 class Body:
-    """`length` bytes, and what kind they are."""
+    """A streamed HTTP body with its length in bytes and its content type."""
 
     chunks: AsyncIterator[bytes]
     length: int
@@ -40,7 +37,7 @@ class Body:
 
 
 async def of_image(fingerprint: str, files: Files) -> Body:
-    """All of an image."""
+    """Return the HTTP body for a complete unified or split image."""
     if files.rootfs is not None:
         return await _multipart(fingerprint, files.image, files.rootfs)
     file, size = await opened(files.image)
@@ -48,14 +45,16 @@ async def of_image(fingerprint: str, files: Files) -> Body:
 
 
 async def opened(path: Path) -> tuple[Any, int]:
-    """A file and its size. It is opened before the message begins, so that one that is deleted meanwhile is sent
-    whole."""
+    """Open a file and return it with its size.
+
+    Open it before sending the headers, so that a concurrent deletion cannot truncate the body.
+    """
     file = await trio.open_file(path, "rb")
     return file, os.fstat(file.fileno()).st_size
 
 
 async def blocks(file: Any, start: int, length: int) -> AsyncIterator[bytes]:
-    """A part of an open file, which is closed then."""
+    """Yield a byte range of an open file in blocks, and then close the file."""
     async with file:
         await file.seek(start)
         while length and (block := await file.read(min(_BLOCK, length))):
@@ -64,7 +63,7 @@ async def blocks(file: Any, start: int, length: int) -> AsyncIterator[bytes]:
 
 
 async def _multipart(fingerprint: str, metadata: Path, rootfs: Path) -> Body:
-    """The metadata first: the client's hash goes over both in this order."""
+    """Return the multipart body of a split image. The metadata goes first, because clients hash the parts in order."""
     boundary = uuid.uuid4().hex
     heads = [
         _head(boundary, "metadata", f"meta-{fingerprint}{detect(metadata).extension}"),
@@ -92,9 +91,14 @@ def _head(boundary: str, part: str, filename: str) -> bytes:
 
 
 async def receive(content_type: str, chunks: AsyncIterator[bytes], write: Write) -> str | None:
-    """Gives a body to `write`; returns the file name of the `rootfs` part, None when the body is one file.
+    """Pass an image's HTTP body to `write`, part by part.
 
-    Invalid with LXD's words when it is multipart, but not `metadata` and then `rootfs`."""
+    Returns:
+        The file name of the `rootfs` part, or None if the body is a single file.
+
+    Raises:
+        Invalid: The body is multipart, but its parts are not `metadata` followed by `rootfs`.
+    """
     kind, options = parse_options_header(content_type)
     if kind != _MULTIPART:
         async for chunk in chunks:
@@ -109,14 +113,16 @@ async def receive(content_type: str, chunks: AsyncIterator[bytes], write: Write)
 
 
 def _cut(data: bytes) -> tuple[bytes, bytes]:
-    """Data without the last dashes, and these: the decoder (werkzeug 3.1.9) takes a carriage return for content when
-    what it has ends between the two dashes that follow the last boundary."""
+    """Split up to two trailing dashes off a chunk, to be fed to the decoder with the next one.
+
+    werkzeug 3.1.9 treats a carriage return as content if a chunk ends between the two dashes after the final boundary.
+    """
     end = max(len(data.rstrip(b"-")), len(data) - 2)
     return data[:end], data[end:]
 
 
 class _Parts:
-    """The two parts as they come."""
+    """Streaming parser for the `metadata` and `rootfs` parts of a multipart image."""
 
     def __init__(self, boundary: str, write: Write) -> None:
         if len(boundary) > _LONGEST_BOUNDARY:
@@ -128,7 +134,7 @@ class _Parts:
         self._undecided = 0
 
     async def feed(self, data: bytes) -> None:
-        """Takes the next bytes of the body."""
+        """Parse the next bytes of the body."""
         self._undecided += len(data)
         for event in self._events(data):
             self._undecided = 0
@@ -140,7 +146,7 @@ class _Parts:
             raise Invalid(_INVALID)
 
     def _events(self, data: bytes) -> Iterator[Event]:
-        """What some bytes complete. Invalid when they are no multipart at all."""
+        """Feed bytes to the multipart decoder and yield its events, raising Invalid for malformed input."""
         try:
             self._decoder.receive_data(data)
             while not isinstance(event := self._decoder.next_event(), NeedData | Epilogue):
@@ -149,13 +155,13 @@ class _Parts:
             raise Invalid(_INVALID) from None
 
     def _begin(self, part: Field | File) -> None:
-        """A part without a file name is a field to the decoder, and an image all the same."""
+        """Start the next part. The decoder reports a part without a file name as a field, which is accepted too."""
         if not self._left or part.name != self._left[0]:
             raise Invalid(_INVALID)
         self._part, self._filename = self._left.pop(0), part.filename if isinstance(part, File) else ""
 
     def finish(self) -> str:
-        """The file name of the last part. Invalid when something is missing, be it the last boundary."""
+        """Return the file name of the last part, or raise Invalid if a part or the final boundary is missing."""
         if self._left or self._decoder.state is not State.EPILOGUE:
             raise Invalid(_INVALID)
         return self._filename

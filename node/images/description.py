@@ -1,6 +1,4 @@
-"""What the files of an image say of themselves.
-
-Owns the way from metadata.yaml to the record; refuses to know what was asked of the image."""
+"""Build an image record from the image's metadata.yaml."""
 
 import time
 
@@ -13,7 +11,10 @@ from lxdnode.node.images.records import Image
 
 
 async def check_whole(files: Files) -> None:
-    """NodeError for files that have the fingerprint of an image, and are cut elsewhere than those of its maker."""
+    """Raise NodeError if an image is split into metadata and rootfs files at the wrong offset.
+
+    The fingerprint covers only their concatenation, so it does not detect this.
+    """
     try:
         await check_halves(files.image, files.rootfs)
     except DriverError as error:
@@ -21,7 +22,11 @@ async def check_whole(files: Files) -> None:
 
 
 async def describe(files: Files) -> Image:
-    """What files say of themselves in metadata.yaml. NodeError with LXD's words when they are no image."""
+    """Return an image record built from the metadata.yaml in an image's files.
+
+    Raises:
+        NodeError: The files are not a valid image.
+    """
     try:
         told = await metadata.read(files.image)
     except DriverError as error:

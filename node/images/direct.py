@@ -1,6 +1,4 @@
-"""Images that are one file at a URL: protocol `direct`, and the redirections of `source.type` url (spec/images.md 3).
-
-Owns the headers that lead to such a file; refuses split images."""
+"""Download unified images from a plain URL, for the `direct` protocol and the `url` source type."""
 
 from collections.abc import Iterable
 
@@ -14,23 +12,27 @@ from lxdnode.node.wire.web import Way
 
 
 class DirectServer:
-    """A `Server` of `servers.py` with a single image."""
+    """Image server client for a single unified image at a URL."""
 
     def __init__(self, source: Remote, way: Way) -> None:
         self._url = source.server
         self._way = way
 
     async def find(self, name: str) -> Found:
-        """The image, whose name is its fingerprint."""
+        """Return the image at the URL. `name` must be its fingerprint."""
         return Found(checked(name, self._url))
 
     async def send(self, found: Found, write: Write) -> None:
-        """Gives the file to `write`."""
+        """Download the image file and pass its bytes to `write`."""
         await fetch(File(PARTS[0], self._url, found.fingerprint), self._way, write)
 
 
 async def follow(url: str, way: Way, architectures: Iterable[int], version: str) -> Remote:
-    """The image that a URL leads to with its headers. NodeError with LXD's words."""
+    """Resolve a `url` image source through the LXD-Image-URL and LXD-Image-Hash response headers.
+
+    Raises:
+        NodeError: The request failed or a header is missing.
+    """
     asked = {"LXD-Server-Architectures": ", ".join(map(str, architectures)), "LXD-Server-Version": version}
     async with web.exchange(url, way, method="HEAD", headers=asked) as exchange:
         headers = exchange.headers

@@ -1,7 +1,4 @@
-"""Images that come from other servers, kept as this cluster's own (spec/images.md 4).
-
-Owns what is downloaded and what is here already, and what the image is then; refuses to know how a server is asked
-(`servers.py`)."""
+"""Download images from remote servers into the cluster's image store, skipping those already present."""
 
 import time
 from collections.abc import Callable
@@ -26,15 +23,21 @@ from lxdnode.node.wire.proxies import Proxies
 from lxdnode.node.wire.web import Way
 
 Report = Callable[[str], None]
-"""Takes the text of `download_progress`."""
+"""Callback that receives the text for an operation's `download_progress` metadata."""
 _BETWEEN_REPORTS = 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Kept:
-    """As what an image that comes is kept: with `auto_update` and its source only when it was not named by its whole
-    fingerprint, unless the source `is_recorded` in any case; `cached` when it comes with a container; `public`
-    when it is going to be. `check` raises when it is not wanted any more after its download."""
+    """Options for storing a downloaded image.
+
+    Attributes:
+        auto_update: Keep the image up to date. Ignored if it was requested by its full fingerprint.
+        public: The image is going to be made public.
+        cached: The image is downloaded implicitly, to create a container.
+        is_recorded: Record the update source even if the image was requested by its full fingerprint.
+        check: Called after the download. Raises if the image is no longer wanted.
+    """
 
     auto_update: bool = False
     public: bool = False
@@ -43,7 +46,7 @@ class Kept:
     check: Callable[[], None] = lambda: None
 
     def lay_over(self, image: Image, source: Remote, found: Found) -> Image:
-        """The image as it is kept."""
+        """Return an image record with these options applied."""
         named = source.alias != found.fingerprint
         return msgspec.structs.replace(
             image,
@@ -54,7 +57,7 @@ class Kept:
 
 
 class Downloads:
-    """The downloads of this member. Methods raise NodeError with LXD's words."""
+    """Downloads images on this member. Methods raise NodeError with LXD's messages."""
 
     def __init__(self, node: Node, images: Images) -> None:
         self._node = node
@@ -62,11 +65,14 @@ class Downloads:
         self._listings = Listings()
 
     async def get(self, source: Remote, author: str, report: Report, kept: Kept = Kept(), *, secret: str = "") -> str:
-        """The fingerprint of an image that a server has, which is in the cluster then, downloaded or not. One that is
-        being downloaded here from the same server is waited for: another one may take as long as it likes."""
+        """Ensure that an image from a remote server is in the cluster, and return its fingerprint.
+
+        This waits for a concurrent download of the image only if it is from the same server, since another server could
+        stall indefinitely.
+        """
         server = self._server(source, secret)
         found = await server.find(source.alias)
-        if is_fingerprint(source.alias):  # The server could have it as an alias of another image.
+        if is_fingerprint(source.alias):  # The server could use the fingerprint as an alias of another image.
             _require_same(found.fingerprint, source.alias)
         async with self._node.locks.hold(f"download:{source.server}:{found.fingerprint}", "download"):
             is_new = self._known(found) is None and await self._bring(server, source, found, author, report, kept)
@@ -77,7 +83,7 @@ class Downloads:
     async def _bring(
         self, server: Server, source: Remote, found: Found, author: str, report: Report, kept: Kept
     ) -> bool:
-        """Downloads an image and makes it the cluster's; False when somebody else was faster."""
+        """Download an image and add it to the cluster. Return False if another request added it first."""
         async with self._images.incoming(leaves_room=True) as incoming:
             image = kept.lay_over(await self._download(server, found, incoming, report), source, found)
             async with self._images.lock(found.fingerprint, "download"):
@@ -96,12 +102,12 @@ class Downloads:
             )
 
     def _known(self, found: Found) -> Image | None:
-        """The record of an image that is in the cluster."""
+        """Return an image's record if the image is already in the cluster, otherwise None."""
         known = self._node.store.view().get(IMAGES, found.fingerprint)
         return known if known is not None and known.phase == "created" else None
 
     def way(self, certificate: str = "") -> Way:
-        """How servers of images are reached now."""
+        """Return the connection options for an image server, using the current proxy settings."""
         return Way(certificate, Proxies.of(self._node.settings.get))
 
     def _server(self, source: Remote, secret: str) -> Server:
@@ -115,7 +121,7 @@ class Downloads:
         raise NodeError(f"Unsupported protocol: {source.protocol}")
 
     async def _download(self, server: Server, found: Found, incoming: Incoming, report: Report) -> Image:
-        """What has come is whole then, and the image that was meant."""
+        """Download an image, verify its fingerprint and contents, and return its record."""
         progress = _Progress(found.size, report)
 
         async def write(part: str, chunk: bytes) -> None:
@@ -128,14 +134,16 @@ class Downloads:
         image = await describe(files)
         await check_whole(files)
         told = found.image or image
-        # Who asks another server for the same image gets this one: the files say for which machines it is.
+        # Take the architecture from the files: this record also serves requests to other servers for the same image.
         return msgspec.structs.replace(
             told, architecture=image.architecture, size=image.size, split=image.split, uploaded_at=image.uploaded_at
         )
 
     async def for_container(self, source: Remote, author: str, report: Report, *, secret: str = "") -> str:
-        """The fingerprint of the image that a container is made of: one that is kept up to date may be older than the
-        server's."""
+        """Return the fingerprint of the remote image from which to create a container, downloading it if necessary.
+
+        A local auto-updated copy is used even if the server has a newer image.
+        """
         settings = self._node.settings
         if settings.number("images.auto_update_interval") > 0:
             for fingerprint, image in rules.all_images(self._node.store.view()):
@@ -151,22 +159,22 @@ def _require_same(got: str, expected: str) -> None:
 
 
 def _is_same(known: Remote | None, source: Remote) -> bool:
-    """Whether an image came from a source, whatever certificate its server had then."""
+    """Return whether an image's recorded source matches `source`, ignoring the server certificate."""
     return known is not None and msgspec.structs.replace(known, certificate=source.certificate) == source
 
 
 class _Progress:
-    """Tells how far a download is, once a second."""
+    """Reports download progress at most once per second."""
 
     def __init__(self, size: int, report: Report) -> None:
         self._size = size
         self._report = report
         self._done = 0
         self._since = time.monotonic()
-        self._reported = self._since - _BETWEEN_REPORTS  # The first bytes are told, too: many images are small.
+        self._reported = self._since - _BETWEEN_REPORTS  # Report the first bytes too: many images are small.
 
     def count(self, size: int) -> None:
-        """Bytes that have come."""
+        """Add received bytes to the total, and report progress if it is due."""
         self._done += size
         now = time.monotonic()
         if now - self._reported >= _BETWEEN_REPORTS:
@@ -175,6 +183,6 @@ class _Progress:
 
 
 def progress(done: int, size: int, seconds: float) -> str:
-    """The text of `download_progress`; bytes instead of percent when the size is not known."""
+    """Format the `download_progress` text, as a percentage or, if the size is unknown, as a byte count."""
     share = f"{min(100 * done // size, 100)}%" if size else show_size(done)
     return f"{share} ({show_size(int(done / seconds))}/s)"

@@ -1,6 +1,7 @@
-"""The files of images on this member: where they are, and how new ones get there whole or not at all.
+"""Store image files on this member as `images/FINGERPRINT` and `images/FINGERPRINT.rootfs`.
 
-Owns the names `images/FP` and `images/FP.rootfs` and the check of fingerprints; refuses to know documents and HTTP."""
+New files are hashed as they arrive, and become visible atomically.
+"""
 
 import errno
 import hashlib
@@ -19,26 +20,26 @@ import trio
 from lxdnode.node.errors import NodeError
 
 _BLOCK = 1 << 20
-"""Bytes that are hashed and written in one go by a thread: handing them over costs as much as 256 KiB of hashing."""
+"""Bytes hashed and written per worker thread call. The thread handoff costs as much as hashing 256 KiB."""
 PARTS = ("metadata", "rootfs")
 _SUFFIX = {"metadata": "", "rootfs": ".rootfs"}
 
 
 @dataclass(frozen=True)
 class Files:
-    """The files of one image: `image` is the unified one or the metadata half, `rootfs` the other half if split."""
+    """The paths of an image: `image` is the unified file or the metadata file, and `rootfs` is set for a split image."""
 
     image: Path
     rootfs: Path | None = None
 
     @property
     def size(self) -> int:
-        """Bytes of all files."""
+        """Total size of the image's files in bytes."""
         return self.image.stat().st_size + (self.rootfs.stat().st_size if self.rootfs else 0)
 
 
 def files_of(directory: Path, fingerprint: str) -> Files | None:
-    """The files of an image in `directory`, or None when they are not (all) there."""
+    """Return the paths of an image in `directory`, or None if the image is not there."""
     image, rootfs = (directory / f"{fingerprint}{_SUFFIX[part]}" for part in PARTS)
     if not image.exists():
         return None
@@ -46,22 +47,26 @@ def files_of(directory: Path, fingerprint: str) -> Files | None:
 
 
 def remove(directory: Path, fingerprint: str) -> None:
-    """Removes the files of an image; the one without which it counts as absent goes first."""
+    """Remove an image's files, starting with the one whose existence marks the image as present."""
     for part in PARTS:
         (directory / f"{fingerprint}{_SUFFIX[part]}").unlink(missing_ok=True)
 
 
 class Incoming:
-    """An image that arrives: `await incoming.write("rootfs", chunk)` for each chunk in the order of the parts.
+    """Temporary files for an image that is being received.
 
-    async with incoming: ...; await incoming.finish(); incoming.publish()
-
-    Blocks are hashed and written by a thread. What was not published is removed at the end of the block, or of a
-    `received` block that fails: between the two the bytes wait for the operation that makes an image of them."""
+    Call `write` for each chunk in the order of the parts, then `finish` and `publish`. A worker thread hashes and
+    writes the data. Unpublished files are removed when the `async with` block exits or a `received` block fails.
+    Between those two blocks, the files wait for the import operation.
+    """
 
     def __init__(self, directory: Path, *, leaves_room: bool = False) -> None:
-        """`leaves_room`: no more may come than is left beside it. Another server sends as much as it likes, for an
-        update unasked, and the store and containers need the disk as well."""
+        """Prepare to receive an image in `directory`.
+
+        Args:
+            leaves_room: Fail if the image would take more than half of the free space. A remote server can send any
+                amount, even unprompted during an auto-update, and the database and containers share the disk.
+        """
         self._directory = directory
         self._leaves_room = leaves_room
         self._size = 0
@@ -74,12 +79,12 @@ class Incoming:
 
     @property
     def fingerprint(self) -> str:
-        """SHA-256 of all parts in order; complete after `finish`."""
+        """The SHA-256 hash of all parts in order. It is final after `finish`."""
         return self._hash.hexdigest()
 
     @property
     def files(self) -> Files:
-        """Where the parts are until they are published."""
+        """The temporary paths of the parts, valid until they are published."""
         return Files(self._path("metadata"), self._path("rootfs") if "rootfs" in self._open else None)
 
     def _path(self, part: str) -> Path:
@@ -87,7 +92,7 @@ class Incoming:
 
     @asynccontextmanager
     async def received(self) -> AsyncIterator[None]:
-        """While bytes are taken in that are kept for later; they are removed when the block fails."""
+        """Keep the data received in the block for later use, but remove it if the block fails."""
         try:
             yield
         except BaseException:
@@ -103,7 +108,7 @@ class Incoming:
         self.discard()
 
     def discard(self) -> None:
-        """Removes what has arrived, unless it was published."""
+        """Remove the received files, unless they were published."""
         for descriptor in self._open.values():
             os.close(descriptor)
         self._open.clear()
@@ -111,7 +116,7 @@ class Incoming:
             self._path(part).unlink(missing_ok=True)
 
     async def write(self, part: str, chunk: bytes) -> None:
-        """Takes the next bytes of a part."""
+        """Append bytes to a part of the image."""
         if part != self._part:
             await self._flush()
             self._part = part
@@ -120,7 +125,7 @@ class Incoming:
             await self._flush()
 
     async def finish(self) -> Files:
-        """Has all bytes on the disk; returns where they are."""
+        """Flush all received data to disk, and return the temporary paths."""
         await self._flush()
         for descriptor in self._open.values():
             await trio.to_thread.run_sync(os.fdatasync, descriptor)
@@ -131,7 +136,7 @@ class Incoming:
         try:
             await trio.to_thread.run_sync(self._write, self._part, block)
         except OSError as error:
-            raise NodeError(f"the image cannot be kept in {self._directory}: {error.strerror}") from error
+            raise NodeError(f"Failed to store the image in {self._directory}: {error.strerror}") from error
 
     def _write(self, part: str, block: bytearray) -> None:
         if part not in self._open:
@@ -140,19 +145,21 @@ class Incoming:
         self._hash.update(block)
         self._size += len(block)
         if self._leaves_room and self._size > shutil.disk_usage(self._directory).free:
-            raise OSError(errno.ENOSPC, "it takes more than half of the room that is there")
+            raise OSError(errno.ENOSPC, "it would use more than half of the free disk space")
         left = memoryview(block)
         while left:
             left = left[os.write(self._open[part], left) :]
 
     def check(self, expected: str) -> None:
-        """Refuses what is not the image that was meant. NodeError with LXD's words."""
+        """Raise NodeError if `expected` is not empty and differs from the received image's fingerprint."""
         if expected and self.fingerprint != expected:
             raise NodeError(f"fingerprints don't match, got {self.fingerprint} expected {expected}")
 
     def publish(self) -> Files:
-        """Gives the files the names under which they are found; the root file system first, since the other one says
-        that the image is there."""
+        """Rename the received files to their final names.
+
+        The rootfs is renamed first, because the metadata file marks the image as present.
+        """
         files = self.files
         for part in reversed(PARTS):
             if part in self._open:
@@ -163,6 +170,6 @@ class Incoming:
 
 
 def sweep(directory: Path) -> None:
-    """Removes what a former daemon left half received."""
+    """Remove partly received images left by a previous daemon process."""
     for path in directory.glob(".incoming-*"):
         path.unlink()

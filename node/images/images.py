@@ -1,6 +1,4 @@
-"""The images of this member: taken in, fetched from other members, and removed.
-
-Owns the way of files from arrival to publication; refuses to decide what is allowed (`rules.py`)."""
+"""Import images on this member, fetch them from other members, and delete them."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
@@ -30,13 +28,17 @@ _INTENTS = "images"
 
 
 class Intent(msgspec.Struct):
-    """A note that files of an image (its fingerprint) get their names before any document speaks of them."""
+    """Intent record, keyed by fingerprint, for image files that have their final names but no database record yet."""
 
 
 @dataclass(frozen=True)
 class Upload:
-    """What a client asks of an image that it uploads. `expected`: the fingerprint, "" = any. `times`: when it was made
-    and when it expires, None for what metadata.yaml says."""
+    """Client options for an image upload.
+
+    Attributes:
+        expected: The expected fingerprint, or "" for any.
+        times: Creation and expiry time, or None to use those in metadata.yaml.
+    """
 
     filename: str = ""
     public: bool = False
@@ -47,7 +49,7 @@ class Upload:
 
 
 class Images:
-    """The images on this member, their files in `images/` of the state directory."""
+    """Manager for the images on this member, whose files are in `images/` in the state directory."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -55,8 +57,10 @@ class Images:
         sweep(self.directory)
 
     async def finish(self) -> None:
-        """Removes files that a daemon of before has named, and fell before it could say so. Needs all documents:
-        who starts alone does not know how much of its log is committed."""
+        """Remove image files that a previous daemon process stored but never recorded in the database.
+
+        The database must be up to date. A member without quorum does not know how much of its log is committed.
+        """
         for fingerprint, _intent in list(self._node.notes.all(_INTENTS, Intent)):
             async with self.lock(fingerprint, "clean"):
                 with left_work(image=fingerprint):
@@ -64,47 +68,51 @@ class Images:
                         remove(self.directory, fingerprint)
                     self._node.notes.delete(_INTENTS, fingerprint)
 
-    # Members that come and go.
+    # Cluster membership changes
 
     def fingerprints(self, view: View) -> list[str]:
-        """The images that there are, sorted."""
+        """Return the sorted fingerprints of all images in the cluster."""
         return [fingerprint for fingerprint, _image in rules.all_images(view)]
 
     def check_removable(self, view: View, number: int) -> None:
-        """NodeError with LXD's words when images are on a member alone."""
+        """Raise NodeError if a member that is about to be removed has the only copy of any image."""
         if held := [one for one in self.fingerprints(view) if rules.holders(view, one) == [number]]:
             raise NodeError(f"node still has the following images: {', '.join(held)}")
 
     def remove_member(self, draft: Draft, number: int) -> None:
-        """Drops a member's placements, and the images that were on it alone."""
+        """Delete a removed member's image placements, and the images of which it had the only copy."""
         for fingerprint, _image in list(draft.all(IMAGES)):
             rules.lose(draft, fingerprint, number)
 
     def unknown(self, view: View) -> list[str]:
-        """Files of images on this host that no placement speaks of."""
+        """Return the paths of the image files on this host that have no placement record."""
         if not self.directory.is_dir():
             return []
         paths = [path for path in self.directory.iterdir() if not path.name.startswith(".")]
         known = {fp for fp, _image in view.all(IMAGES) if self._node.member in rules.holders(view, fp)}
         return sorted(str(path) for path in paths if path.name.partition(".")[0] not in known)
 
-    # Taking in.
+    # Import
 
     @property
     def directory(self) -> Path:
-        """Where the files are."""
+        """Directory that holds the image files."""
         return self._node.directory / "images"
 
     def incoming(self, *, leaves_room: bool = False) -> Incoming:
-        """A place for an image that arrives. `leaves_room`: another server sends it."""
+        """Return temporary files for receiving an image. Set `leaves_room` to limit the size of a remote download."""
         return Incoming(self.directory, leaves_room=leaves_room)
 
     async def take(self, incoming: Incoming, wanted: Upload, author: str) -> tuple[str, int]:
-        """Makes an image of what has arrived; returns (fingerprint, size). NodeError with LXD's words."""
+        """Validate a received upload, add it as an image, and return (fingerprint, size).
+
+        Raises:
+            NodeError: The image is invalid or already exists. Messages match LXD's.
+        """
         files = await incoming.finish()
         incoming.check(wanted.expected)
         fingerprint, image = incoming.fingerprint, await describe(files)
-        if wanted.expected or files.rootfs:  # Who has cut it need not be who has made it.
+        if wanted.expected or files.rootfs:  # The uploader may have split it differently than its author.
             with interruptible():
                 await check_whole(files)
         point_of_no_return()
@@ -129,8 +137,10 @@ class Images:
     async def amend(
         self, fingerprint: str, author: str, *, aliases: Sequence[tuple[str, str]], **asked: Unpack[rules.Amendment]
     ) -> int:
-        """Lays over an image what was asked of its copy, and gives it its (name, description) aliases, which may be
-        taken; the image stays then. Returns its size."""
+        """Apply the options and (name, description) aliases of a copy request to an image, and return its size.
+
+        If an alias is already in use, this fails but the image is kept.
+        """
         await self._write(
             author, f"amend image {fingerprint[:12]}", lambda draft: rules.amend(draft, fingerprint, **asked)
         )
@@ -141,18 +151,21 @@ class Images:
         if aliases:
             await self._write(
                 author,
-                f"name image {fingerprint[:12]}",
+                f"add aliases to image {fingerprint[:12]}",
                 lambda draft: rules.create_aliases(draft, fingerprint, aliases),
             )
 
     def lock(self, fingerprint: str, what: str) -> AbstractAsyncContextManager[None]:
-        """Held by who brings or removes the files of an image on this member."""
+        """Return the lock for adding or removing an image's files on this member."""
         return self._node.locks.hold(f"image:{fingerprint}", what)
 
     async def publish(self, incoming: Incoming, image: Image, author: str) -> bool:
-        """Makes an image of files that are whole, under its lock; False when another member was faster. Files first,
-        then the document: whoever sees the document finds the files. The outcome is waited for: a deletion before it
-        would remove them once the lock is free."""
+        """Add a completely received image to the cluster. Return False if another member added it first.
+
+        The caller must hold the image's lock. The files are renamed before the record is written, so a visible record
+        always has files. The transaction's outcome is always awaited, because an earlier deletion would otherwise
+        remove the files once the lock is released.
+        """
         fingerprint, member = incoming.fingerprint, self._node.member
         rules.check_size(image)
         self._name_files(incoming)
@@ -165,7 +178,7 @@ class Images:
                 Undo(),
             )
         except AlreadyExists:
-            # That this member has the files as well is worth a placement.
+            # Still record that this member has the files too.
             await self._write(
                 author, f"import image {fingerprint[:12]}", lambda draft: rules.place(draft, fingerprint, member)
             )
@@ -174,13 +187,21 @@ class Images:
         return is_new
 
     def _name_files(self, incoming: Incoming) -> Files:
-        """Gives files their names, with a note that stays until a document says that they are here."""
+        """Rename received files to their final names, with an intent record that stays until their placement is
+        recorded.
+        """
         self._node.notes.put(_INTENTS, incoming.fingerprint, Intent())
         return incoming.publish()
 
     async def provide(self, fingerprint: str) -> Files:
-        """The files of an image on this member, fetched from another one when they are not here: once, however many
-        wait. NotFound; NodeError with LXD's words when no member that has them can be reached."""
+        """Return an image's local files, first fetching them from another member if necessary.
+
+        Concurrent callers share one fetch.
+
+        Raises:
+            NotFound: The image does not exist.
+            NodeError: No member that has the image is reachable.
+        """
         while True:
             if found := self.here(fingerprint):
                 return found
@@ -196,7 +217,10 @@ class Images:
             fetched.set()
 
     def here(self, fingerprint: str) -> Files | None:
-        """The files of an image, if this member says that it has them: files alone may be being removed."""
+        """Return an image's local files if this member has a placement record for it, otherwise None.
+
+        Files without a placement may be in the process of being removed.
+        """
         if self._node.member in rules.holders(self._node.store.view(), fingerprint):
             return files_of(self.directory, fingerprint)
         return None
@@ -216,7 +240,9 @@ class Images:
                     found = self._name_files(incoming)
                 break
             except NodeError as error:
-                logger.warning("image not fetched", fingerprint=fingerprint, member=holder, error=str(error))
+                logger.warning(
+                    "failed to fetch image from member", fingerprint=fingerprint, member=holder, error=str(error)
+                )
                 failures.append(str(error))
         else:
             raise NodeError("; ".join(["image not available on any online node", *failures]))
@@ -229,19 +255,22 @@ class Images:
         return found
 
     def _sources(self, fingerprint: str) -> list[int]:
-        """The other members that have the files, those that were heard last first."""
+        """Return the IDs of the other members that have an image, most recently heard from first."""
         ages = self._node.log.liveness()
         holders = rules.holders(self._node.store.view(), fingerprint)
         others = [number for number in holders if number != self._node.member]
         return sorted(others, key=lambda number: ages.get(number, float("inf")))
 
     def holder(self, fingerprint: str) -> int | None:
-        """The other member to ask for the files of an image, or None when no other has them."""
+        """Return the ID of the best other member from which to fetch an image, or None if no other member has it."""
         return next(iter(self._sources(fingerprint)), None)
 
     def admits(self, url: str, secret: str) -> bool:
-        """Whether a secret of this member is good for an image; its first use ends it, yet it is kept for some seconds,
-        in which a client gets both the image's object and its files (spec/images.md 5)."""
+        """Return whether a secret issued by this member grants access to an image, and consume its token.
+
+        The secret stays valid for a few more seconds, so that a client can fetch both the image's metadata and its
+        files.
+        """
         for token in self._node.operations.all():
             is_meant = token.kind == "token" and url in (token.resources or {}).get("images", [])
             if is_meant and token.has_secret(secret):
@@ -254,28 +283,32 @@ class Images:
         path = f"/internal/images/{fingerprint}/{part}"
         async with self._node.peers.exchange(holder, "GET", path) as exchange:
             if exchange.status != 200:
-                raise Unavailable(f"member {holder} answered {exchange.status} for {path}")
+                raise Unavailable(f"member {holder} returned HTTP status {exchange.status} for {path}")
             async for chunk in exchange.chunks():
                 await incoming.write(part, chunk)
 
     async def delete(self, fingerprint: str, author: str) -> None:
-        """Deletes an image; this member's files are gone afterwards, the other holders follow. NotFound."""
+        """Delete an image and this member's files. Other members remove their files asynchronously.
+
+        Raises:
+            NotFound: The image does not exist.
+        """
         found = await self._write(
             author, f"delete image {fingerprint[:12]}", lambda draft: rules.condemn(draft, fingerprint)
         )
         await self.reconcile(found)
 
     async def supersede(self, old: str, new: str, auto_update: bool, author: str) -> None:
-        """Puts a newer image in the place of an older one, which is deleted (`rules.supersede`)."""
+        """Replace an image with a newer one, which takes over its aliases, and delete the old one."""
         await self._write(
             author, f"update image {old[:12]}", lambda draft: rules.supersede(draft, old, new, auto_update)
         )
         await self.reconcile(old)
 
     async def note_use(self, fingerprint: str) -> None:
-        """Records that a container was made of an image."""
+        """Update an image's last-used time after a container was created from it."""
         if rules.is_use_noted(self._node.store.view(), fingerprint):
-            return  # A transaction without a write would still ask the other members.
+            return  # Even a transaction without writes would contact the other members.
         await self._write(
             f"member:{self._node.member}",
             f"use image {fingerprint[:12]}",
@@ -285,20 +318,21 @@ class Images:
     async def _write(self, author: str, request: str, rule: Callable[[Draft], T], undo: Undo | None = None) -> T:
         return await self._node.store.transact(rule, author=author, request=request, undo=undo)
 
-    # Deleted images whose files are still here.
+    # Removing the files of deleted images
 
     def reconcilers(self) -> list[Reconciler]:
-        """Removes this member's files of deleted images."""
+        """Return the reconciler that removes this member's files of deleted images."""
         return [Reconciler(IMAGES.name, self._ids, self.reconcile)]
 
     def _ids(self) -> Iterable[str]:
         return [fingerprint for fingerprint, _image in self._node.store.view().all(IMAGES)]
 
     async def reconcile(self, fingerprint: str) -> None:
-        """Removes the files of a deleted image and says so."""
+        """If an image has been deleted, remove its local files and this member's placement record."""
         if not self._is_deleted(fingerprint):
             return
-        await self._node.until_ready()  # Old documents may lack that the daemon before has imported it again.
+        # A stale database may not show that the previous daemon process imported it again.
+        await self._node.until_ready()
         async with self.lock(fingerprint, "remove"):
             if not self._is_deleted(fingerprint):
                 return

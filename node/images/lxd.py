@@ -1,6 +1,4 @@
-"""Images of another server that speaks LXD's API (spec/images.md 4): public ones, and private ones with a secret.
-
-Owns the requests and what their answers mean; refuses to keep anything."""
+"""Client for images on a remote LXD server: public images, and private ones with a secret."""
 
 from datetime import datetime
 from typing import Annotated, Any
@@ -18,12 +16,12 @@ from lxdnode.node.wire.http import Answer
 from lxdnode.node.wire.web import Way
 
 _LIMIT = 256 << 10
-"""Bytes of an answer but the files."""
+"""Maximum size in bytes of a response other than an image download."""
 _Moment = Annotated[datetime, msgspec.Meta(tz=True)]
 
 
 class _Shown(msgspec.Struct):
-    """An image as its server shows it."""
+    """An image object as returned by a remote LXD server."""
 
     fingerprint: str
     architecture: str
@@ -35,7 +33,7 @@ class _Shown(msgspec.Struct):
 
 
 class LxdServer:
-    """A `Server` of `servers.py`; `secret` is good for one private image."""
+    """Image server client for LXD's API. `secret` grants access to one private image."""
 
     def __init__(self, source: Remote, secret: str, way: Way) -> None:
         self._url = f"{source.server}/1.0/images"
@@ -43,18 +41,18 @@ class LxdServer:
         self._query = f"?secret={quote(secret)}" if secret else ""
 
     async def find(self, name: str) -> Found:
-        """The image of a name; with a secret the name is a fingerprint."""
+        """Look up an image by alias or fingerprint. With a secret, `name` must be a fingerprint."""
         if not self._query:
             name = await self._target(name)
         told = (await self._get(f"{quote(name, safe='')}{self._query}")).metadata()
         try:
             shown = msgspec.convert(told, _Shown)
         except msgspec.ValidationError as error:
-            raise NodeError(f"{self._url}/{name} shows no image: {error}") from None
+            raise NodeError(f"{self._url}/{name} returned an invalid image object: {error}") from None
         return Found(checked(shown.fingerprint, self._url), _record(shown), shown.size)
 
     async def _target(self, name: str) -> str:
-        """The fingerprint that an alias stands for; any other name itself."""
+        """Resolve an alias to its fingerprint, or return the name unchanged if it is not an alias."""
         answer = await self._get(f"aliases/{quote(name, safe='')}")
         if answer.status in (403, 404):
             return name
@@ -65,7 +63,7 @@ class LxdServer:
         return await web.ask(f"{self._url}/{path}", self._way, limit=_LIMIT)
 
     async def send(self, found: Found, write: Write) -> None:
-        """Gives the image's file to `write`, or both halves, the metadata first."""
+        """Download an image and pass its bytes to `write`. For a split image, the metadata comes first."""
         url = f"{self._url}/{found.fingerprint}/export"
         async with web.exchange(url + self._query, self._way) as exchange:
             if exchange.status != 200:

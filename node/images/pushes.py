@@ -1,7 +1,8 @@
-"""Images that one server sends to another: a token of the receiver expects each, and its secret is the right to send it
-(seen with LXD 5.0.2; spec/images.md knows downloads only).
+"""Push images to other servers, and issue the tokens with which other servers push images here.
 
-Owns what a token says of its image, and how one is sent; refuses to receive anything (`api/uploads.py` does)."""
+The receiver creates a token operation for each image, and its secret authorizes the upload. This matches the behaviour
+observed with LXD 5.0.2.
+"""
 
 from urllib.parse import quote
 
@@ -20,14 +21,14 @@ from lxdnode.node.wire.web import Way
 
 TOKEN = "Image push token"
 _LIMIT = 256 << 10
-"""Bytes of an answer."""
+"""Maximum response size in bytes."""
 _PATIENCE = 30
-"""Seconds after which another server is asked again whether it has made the image."""
+"""Timeout in seconds of each request that waits for the receiver's import operation."""
 _PAUSE = 1.0
 
 
 def expect(node: Node, wanted: Upload, caller: Caller) -> Operation:
-    """The token of an image that is to come, until its client withdraws it. `wanted` names its fingerprint."""
+    """Create a token that authorizes pushing the image with fingerprint `wanted.expected`, until it is cancelled."""
     metadata = {
         "secret": new_secret(),
         "fingerprint": wanted.expected,
@@ -35,14 +36,14 @@ def expect(node: Node, wanted: Upload, caller: Caller) -> Operation:
         "properties": dict(wanted.properties),
         "aliases": [{"name": name, "description": description} for name, description in wanted.aliases],
     }
-    # Without the image's URL, which would make its secret good for a download.
+    # Omit the image's URL from the resources, or the secret would also authorize a download.
     return node.operations.create(
         kind="token", description=TOKEN, metadata=metadata, author=caller.author, caller=caller
     )
 
 
 def find(node: Node, fingerprint: str, secret: str) -> Operation | None:
-    """The token that a secret of this member belongs to, if it is for this image and was not used before."""
+    """Return this member's unused push token for an image and secret, or None."""
     for token in node.operations.tokens():
         is_meant = token.description == TOKEN and token.has_secret(secret)
         if is_meant and (token.metadata or {})["fingerprint"] == fingerprint:
@@ -51,7 +52,7 @@ def find(node: Node, fingerprint: str, secret: str) -> Operation | None:
 
 
 def wanted_of(token: Operation, filename: str) -> Upload:
-    """What the client has asked of the image when it made the token."""
+    """Return the upload options that the client specified when it created a push token."""
     asked = token.metadata or {}
     return Upload(
         filename=filename,
@@ -63,8 +64,11 @@ def wanted_of(token: Operation, filename: str) -> Upload:
 
 
 async def send(fingerprint: str, files: Files, server: str, secret: str, way: Way) -> None:
-    """Sends an image to the server (a URL) whose token has a secret, and waits until it has made it. NodeError with
-    that server's words."""
+    """Push an image to a server, given its URL and a token secret, and wait until the server has imported it.
+
+    Raises:
+        NodeError: The server rejected the image. The message includes its error.
+    """
     body = await of_image(fingerprint, files)
     headers = {
         "content-type": body.kind,
@@ -74,11 +78,11 @@ async def send(fingerprint: str, files: Files, server: str, secret: str, way: Wa
     }
     answer = await web.post(f"{server}/1.0/images", way, headers, body.chunks, limit=_LIMIT)
     made = answer.metadata()
-    new = (made["metadata"] or {}).get("secret", "")  # That of the token is used up.
+    new = (made["metadata"] or {}).get("secret", "")  # The token's secret has been consumed.
     url = f"{server}/1.0/operations/{made['id']}/wait?secret={quote(new)}&timeout={_PATIENCE}"
     while made["status_code"] < SUCCESS:
         made = (await web.ask(url, way, limit=_LIMIT)).metadata()
         if made["status_code"] < SUCCESS:
-            await trio.sleep(_PAUSE)  # It may say so at once, for ever.
+            await trio.sleep(_PAUSE)  # The server may respond immediately every time.
     if made["status_code"] != SUCCESS:
-        raise NodeError(f"{server} has made no image of what was sent: {made['err']}")
+        raise NodeError(f"{server} failed to import the pushed image: {made['err']}")

@@ -1,16 +1,18 @@
-"""What is replicated of images. Their files never travel through the log: each member that has them says so in a
-placement, `(placements, FINGERPRINT, MEMBER)`."""
+"""Database records of images and aliases.
+
+Image files are not replicated through Raft. Each member that has an image's files writes a placement record for it.
+"""
 
 from typing import Literal, Protocol, Self
 
 from lxdnode.node.store.documents import Mark, Record, Table
 
 Phase = Literal["created", "deleting"]
-"""deleting: nobody sees it any more, and it goes when the last member has removed its files."""
+"""Lifecycle phase of an image. A `deleting` image is hidden, and its record is deleted once no member has its files."""
 
 
 class Asked(Protocol):
-    """An image on another server, as a request names it."""
+    """The fields of a request that identify an image on a remote server."""
 
     server: str
     protocol: str
@@ -20,8 +22,13 @@ class Asked(Protocol):
 
 
 class Remote(Record, frozen=True):
-    """Where an image comes from: the image with the name `alias` on a server. `protocol`: lxd, simplestreams or direct.
-    `certificate`: PEM that the server shows, "" for whom the system trusts."""
+    """The source of an image on a remote server.
+
+    Attributes:
+        protocol: `lxd`, `simplestreams` or `direct`.
+        certificate: The server's certificate in PEM format, or "" to use the system trust store.
+        alias: The image's alias or fingerprint on that server.
+    """
 
     server: str
     protocol: str = "lxd"
@@ -30,7 +37,7 @@ class Remote(Record, frozen=True):
 
     @classmethod
     def of(cls, asked: Asked) -> Self:
-        """The source that a request names; of a fingerprint and an alias the fingerprint counts."""
+        """Build an image source from a request. A fingerprint takes precedence over an alias."""
         return cls(
             server=asked.server.rstrip("/") if asked.protocol != "direct" else asked.server,
             protocol=asked.protocol or "lxd",
@@ -40,10 +47,13 @@ class Remote(Record, frozen=True):
 
 
 class Image(Record, frozen=True):
-    """`(images, "", FINGERPRINT)`: the fingerprint is the identity. Times are Unix seconds, 0 = never.
+    """Database record of an image, keyed by fingerprint. Times are Unix timestamps, where 0 means never.
 
-    `split`: metadata and root file system are two files. `update_source`: where a newer one is looked for, None when
-    it was not asked for by an alias. `cached`: it came with a container, and expires."""
+    Attributes:
+        split: The metadata and the root file system are separate files.
+        cached: The image was downloaded implicitly to create a container, and can expire.
+        update_source: Where to check for a newer version. None if the image was not requested by alias.
+    """
 
     size: int
     architecture: str
@@ -61,13 +71,13 @@ class Image(Record, frozen=True):
 
 
 class Use(Record, frozen=True):
-    """`(image_uses, "", FINGERPRINT)`: apart from the image, so that creations never conflict with edits."""
+    """Database record of an image's last use. It is separate so that creating containers never conflicts with edits."""
 
     last_used_at: float = 0.0
 
 
 class Alias(Record, frozen=True):
-    """`(image_aliases, "", ID)`; `target` is a full fingerprint."""
+    """Database record of an image alias, keyed by alias ID. `target` is a full fingerprint."""
 
     name: str
     target: str

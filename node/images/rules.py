@@ -1,6 +1,4 @@
-"""What may be written about images and their aliases (spec/images.md 2 and 3, spec/rest.md 6).
-
-Owns LXD's words; refuses to touch files."""
+"""Queries and transaction functions for image and alias records. This module does not touch image files."""
 
 import re
 import time
@@ -16,14 +14,15 @@ from lxdnode.node.images.records import ALIAS_KIND, ALIASES, IMAGES, PLACEMENTS,
 from lxdnode.node.store.documents import Draft, Mark, View
 
 _USE_STEP = 60.0
-"""Seconds in which uses of an image count as one: creations of many containers need not write it each."""
+"""Resolution of an image's last-used time in seconds, so that creating many containers does not write it each time."""
 _FINGERPRINT = re.compile(r"[0-9a-f]{1,64}")
 _LARGEST = 256 << 10
-"""Bytes of the record of an image that comes. Half of a transaction: its deletion writes it again, and more."""
+"""Maximum size of a new image record in bytes. This is half the transaction limit, since deletion rewrites it and more.
+"""
 
 
 def check_compressor(name: str) -> None:
-    """Refuses what nothing can be compressed by; "" is the server's own choice. Invalid with LXD's words."""
+    """Raise Invalid if a compression algorithm is not supported. "" selects the server's default."""
     try:
         if name:
             compressors.check(name)
@@ -32,7 +31,12 @@ def check_compressor(name: str) -> None:
 
 
 def find(view: View, prefix: str, *, public_only: bool = False) -> tuple[str, Image]:
-    """(fingerprint, record) of an image by the beginning of its fingerprint. NotFound; NodeError when several match."""
+    """Return (fingerprint, record) of the image with the given fingerprint prefix.
+
+    Raises:
+        NotFound: No image matches.
+        NodeError: More than one image matches.
+    """
     exact = view.get(IMAGES, prefix) if len(prefix) == 64 else None
     if exact is not None:
         found = [(prefix, exact)]
@@ -49,32 +53,35 @@ def find(view: View, prefix: str, *, public_only: bool = False) -> tuple[str, Im
 
 
 def all_images(view: View, *, public_only: bool = False) -> list[tuple[str, Image]]:
-    """(fingerprint, record) of every image that is not being deleted, sorted."""
+    """Return (fingerprint, record) for every image that is not being deleted, sorted by fingerprint."""
     found = view.all(IMAGES)
     return [(one, image) for one, image in found if image.phase == "created" and (image.public or not public_only)]
 
 
 def aliases(view: View, fingerprint: str) -> list[Alias]:
-    """The aliases of an image, sorted by name."""
+    """Return an image's aliases, sorted by name."""
     ids = (user.partition(":")[2] for user in view.users(IMAGES.reference(fingerprint)))
     found = [alias for id in ids if (alias := view.get(ALIASES, id)) is not None]
     return sorted(found, key=lambda alias: alias.name)
 
 
 def holders(view: View, fingerprint: str) -> list[int]:
-    """The numbers of the members that have an image's files."""
+    """Return the IDs of the members that have an image's files."""
     return sorted(int(number) for number in view.documents(PLACEMENTS.name, fingerprint))
 
 
 def check_size(image: Image) -> None:
-    """TooLarge when whoever gives an image says so much of it that it might never be deleted."""
+    """Raise TooLarge if an image record is so large that the transaction to delete it might not fit."""
     if (size := len(IMAGES.encode(image))) > _LARGEST:
-        raise TooLarge(f"The properties of the image are too large: {size} bytes, at most {_LARGEST} are kept")
+        raise TooLarge(f"The properties of the image are too large: {size} bytes, at most {_LARGEST} are allowed")
 
 
 def add(draft: Draft, fingerprint: str, image: Image, member: int) -> None:
-    """Records an image whose files are on a member. AlreadyExists with LXD's words; one that is being deleted is
-    taken back."""
+    """Insert an image record and its placement on a member. An image that is being deleted is revived.
+
+    Raises:
+        AlreadyExists: The image already exists.
+    """
     known = draft.get(IMAGES, fingerprint)
     if known is not None and known.phase == "created":
         raise AlreadyExists("Image with same fingerprint already exists")
@@ -83,14 +90,18 @@ def add(draft: Draft, fingerprint: str, image: Image, member: int) -> None:
 
 
 def place(draft: Draft, fingerprint: str, member: int) -> None:
-    """Records that a member has an image's files. NotFound when the image was deleted meanwhile."""
+    """Record that a member has an image's files.
+
+    Raises:
+        NotFound: The image has been deleted.
+    """
     if draft.get(IMAGES, fingerprint) is None:
         raise NotFound(f"Image '{fingerprint}' not found")
     draft.put(PLACEMENTS, str(member), Mark(), fingerprint)
 
 
 def displace(draft: Draft, fingerprint: str, member: int) -> None:
-    """Records that a member has no files of an image any more; a deleted image goes with its last files."""
+    """Record that a member no longer has an image's files. A deleted image's record goes with its last placement."""
     if draft.get(PLACEMENTS, str(member), fingerprint) is not None:
         draft.delete(PLACEMENTS, str(member), fingerprint)
     image = draft.get(IMAGES, fingerprint)
@@ -99,16 +110,16 @@ def displace(draft: Draft, fingerprint: str, member: int) -> None:
 
 
 def lose(draft: Draft, fingerprint: str, member: int) -> None:
-    """As `displace`, for a member that was removed: an image that was on it alone is deleted."""
+    """Drop a removed member's placement of an image, and delete the image if that was the only copy."""
     displace(draft, fingerprint, member)
     if not holders(draft, fingerprint) and draft.get(IMAGES, fingerprint) is not None:
         condemn(draft, fingerprint)
 
 
 def replace(draft: Draft, prefix: str, *, public: bool, auto_update: bool, properties: Mapping[str, str]) -> None:
-    """Changes what can be changed of an image."""
+    """Replace an image's editable fields: `public`, `auto_update` and the properties."""
     if "" in properties:
-        raise Invalid("A property of an image needs a name")
+        raise Invalid("Image property names must not be empty")
     fingerprint, image = find(draft, prefix)
     changed = msgspec.structs.replace(image, public=public, auto_update=auto_update, properties=dict(properties))
     if changed != image:
@@ -116,7 +127,7 @@ def replace(draft: Draft, prefix: str, *, public: bool, auto_update: bool, prope
 
 
 class Amendment(TypedDict):
-    """What a request asks of an image that is copied from another server; "", False and {} ask nothing."""
+    """The options of a request to copy an image from another server. "", False and {} leave a field unchanged."""
 
     filename: str
     public: bool
@@ -125,7 +136,11 @@ class Amendment(TypedDict):
 
 
 def amend(draft: Draft, fingerprint: str, **asked: Unpack[Amendment]) -> None:
-    """Lays over an image what was asked of its copy; what has no source is not kept up to date. NotFound."""
+    """Apply the options of a copy request to an image. `auto_update` is ignored if it has no update source.
+
+    Raises:
+        NotFound: The image does not exist.
+    """
     fingerprint, image = find(draft, fingerprint)
     changed = msgspec.structs.replace(
         image,
@@ -142,9 +157,18 @@ def amend(draft: Draft, fingerprint: str, **asked: Unpack[Amendment]) -> None:
 def keep(
     draft: Draft, fingerprint: str, wanted: Callable[[Image], Image], server: str, *, updated: bool = False
 ) -> None:
-    """Somebody asks `server` for an image that is here. One that came with a container is kept from now on, as
-    `wanted` makes it. NodeError for one that another server updates, or would since it is to be `updated`: the names
-    that it gets would go to whatever that one lists next. For the same reason any other forgets such a server."""
+    """Handle a request to copy from `server` an image that already exists in the cluster.
+
+    A cached image without aliases becomes permanent, as `wanted` modifies it. An update source on a different server
+    would control where the new aliases point next. That source is therefore dropped, or the request is rejected if
+    auto-update applies.
+
+    Args:
+        updated: The request enables auto-update.
+
+    Raises:
+        NodeError: The image is or would be auto-updated from a different server.
+    """
     image = draft.get(IMAGES, fingerprint)
     if image is None or image.phase != "created":
         return
@@ -157,37 +181,43 @@ def keep(
 
 
 def check_published(view: View, fingerprint: str) -> None:
-    """NodeError when a copy would publish a private image that is here. The other server would choose which one: it
-    need not have an image to list it, and clients pass its fingerprints on."""
+    """Raise NodeError if a copy request would make an existing private image public.
+
+    A remote server could choose which one: it can list an image that it does not have, and clients pass on its
+    fingerprints.
+    """
     if not find(view, fingerprint)[1].public:
         raise NodeError(
-            f"Image {fingerprint[:12]} is here already, and private: make it public by lxc image edit, if you mean to"
+            f"Image {fingerprint[:12]} already exists and is private: to make it public, use lxc image edit"
         )
 
 
 def _check_server(fingerprint: str, image: Image, server: str) -> None:
-    """NodeError when another server is asked for the image that follows this one."""
+    """Raise NodeError if an image has an update source on a server other than `server`."""
     if image.update_source is not None and image.update_source.server != server:
         how = "is kept up to date" if image.auto_update else "would be updated"
         raise NodeError(
-            f"Image {fingerprint[:12]} is here already, and {how} from {image.update_source.server}: "
-            "delete it first, or go on with that one"
+            f"Image {fingerprint[:12]} already exists and {how} from {image.update_source.server}: delete it "
+            "first, or keep using that server"
         )
 
 
 def is_use_noted(view: View, fingerprint: str) -> bool:
-    """Whether the last use of an image that is recorded is as good as one of now."""
+    """Return whether an image's recorded last-used time is recent enough to need no update."""
     return time.time() - (view.get(USES, fingerprint) or Use()).last_used_at < _USE_STEP
 
 
 def note_use(draft: Draft, fingerprint: str) -> None:
-    """Records that a container was made of an image now."""
+    """Set an image's last-used time to now, unless it is already recent."""
     if not is_use_noted(draft, fingerprint) and draft.get(IMAGES, fingerprint) is not None:
         draft.put(USES, fingerprint, Use(last_used_at=time.time()))
 
 
 def condemn(draft: Draft, prefix: str) -> str:
-    """Deletes an image with its aliases: each member that has files removes them next; returns the fingerprint."""
+    """Delete an image's aliases, mark the image for deletion, and return its fingerprint.
+
+    Each member that has its files then removes them.
+    """
     fingerprint, image = find(draft, prefix)
     for alias in aliases(draft, fingerprint):
         remove_alias(draft, alias.name)
@@ -201,14 +231,23 @@ def condemn(draft: Draft, prefix: str) -> str:
 
 
 def check_refreshed(view: View, fingerprint: str, auto_update: bool) -> None:
-    """NodeError when `auto_update` of an image is no longer what it was when its refresh began. NotFound."""
+    """Check that an image's `auto_update` has not changed since its refresh began.
+
+    Raises:
+        NodeError: It has changed.
+        NotFound: The image no longer exists.
+    """
     if find(view, fingerprint)[1].auto_update != auto_update:
-        raise NodeError(f"Image {fingerprint[:12]} was not refreshed: its auto_update was changed meanwhile")
+        raise NodeError(f"Image {fingerprint[:12]} was not refreshed: its auto_update was changed during the refresh")
 
 
 def supersede(draft: Draft, old: str, new: str, auto_update: bool) -> None:
-    """Deletes an image in favour of a newer one, which gets its aliases and its last use. NodeError, also when
-    another server would say where those aliases go next."""
+    """Delete an image in favour of a newer one, which takes over its aliases and last-used time.
+
+    Raises:
+        NodeError: `auto_update` has changed, or the new image's update source is a different server, which would then
+            control the aliases.
+    """
     check_refreshed(draft, old, auto_update)
     if (source := find(draft, old)[1].update_source) is not None and aliases(draft, old):
         _check_server(*find(draft, new), source.server)
@@ -220,16 +259,20 @@ def supersede(draft: Draft, old: str, new: str, auto_update: bool) -> None:
     condemn(draft, old)
 
 
-# Aliases.
+# Aliases
 
 
 def find_alias(view: View, name: str) -> tuple[str, Alias]:
-    """(id, record) of an alias. NotFound."""
+    """Return (ID, record) of an image alias by name.
+
+    Raises:
+        NotFound: There is no such alias.
+    """
     return view.named(ALIASES, name)
 
 
 def create_alias(draft: Draft, name: str, target: str, description: str) -> None:
-    """Gives an image a name; `target` may be the beginning of a fingerprint."""
+    """Create an image alias. `target` may be a fingerprint prefix."""
     if not name or not target:
         raise Invalid("name and target are required")
     if draft.find(ALIAS_KIND, name) is not None:
@@ -242,7 +285,11 @@ def create_alias(draft: Draft, name: str, target: str, description: str) -> None
 
 
 def create_aliases(draft: Draft, target: str, wanted: Iterable[tuple[str, str]]) -> None:
-    """Gives a new image its (name, description) aliases. NodeError with LXD's words for one that is taken."""
+    """Create (name, description) aliases for a new image.
+
+    Raises:
+        NodeError: An alias already exists.
+    """
     for name, description in wanted:
         if draft.find(ALIAS_KIND, name) is not None:
             raise NodeError(f"Alias already exists: {name}")
@@ -250,7 +297,7 @@ def create_aliases(draft: Draft, target: str, wanted: Iterable[tuple[str, str]])
 
 
 def replace_alias(draft: Draft, name: str, target: str, description: str) -> None:
-    """Points an alias to another image."""
+    """Replace the target and description of an image alias."""
     if not target:
         raise Invalid("The target field is required")
     id, alias = find_alias(draft, name)
@@ -262,7 +309,7 @@ def replace_alias(draft: Draft, name: str, target: str, description: str) -> Non
 
 
 def rename_alias(draft: Draft, name: str, new: str) -> None:
-    """Gives an alias another name."""
+    """Rename an image alias."""
     if not new:
         raise Invalid("name and target are required")
     id, alias = find_alias(draft, name)
@@ -272,7 +319,7 @@ def rename_alias(draft: Draft, name: str, new: str) -> None:
 
 
 def remove_alias(draft: Draft, name: str) -> None:
-    """Removes an alias; its image stays."""
+    """Delete an image alias, leaving its image in place."""
     id, alias = find_alias(draft, name)
     draft.unname(ALIAS_KIND, name)
     draft.unrefer(IMAGES.reference(alias.target), f"alias:{id}")

@@ -1,6 +1,4 @@
-"""Servers that images come from, by protocol (spec/images.md 4): what each of them can be asked.
-
-Owns the table of protocols and the check of a downloaded file; refuses to keep what it gets."""
+"""Common interface of the remote image server protocols, and downloading of files with hash verification."""
 
 import hashlib
 import re
@@ -18,7 +16,7 @@ _FINGERPRINT = re.compile(r"[0-9a-f]{64}")
 
 @dataclass(frozen=True)
 class File:
-    """One file to download: where its bytes belong (`metadata`, `rootfs`), its URL and its SHA-256."""
+    """An image file to download: its part (`metadata` or `rootfs`), URL and SHA-256 hash."""
 
     part: str
     url: str
@@ -27,8 +25,13 @@ class File:
 
 @dataclass(frozen=True)
 class Found:
-    """An image on a server. `image`: what the server says of it, None for what metadata.yaml says. `size`: bytes of all
-    files, 0 when not known. `files`: where they are, for protocols that name them."""
+    """An image found on a remote server.
+
+    Attributes:
+        image: The metadata that the server reports, or None to use the image's metadata.yaml.
+        size: Total size of the files in bytes, or 0 if unknown.
+        files: The files to download, for protocols that list them.
+    """
 
     fingerprint: str
     image: Image | None = None
@@ -37,29 +40,33 @@ class Found:
 
 
 class Server(Protocol):
-    """One server of images. Methods raise NodeError with LXD's words."""
+    """Client for one remote image server. Methods raise NodeError with LXD's messages."""
 
     async def find(self, name: str) -> Found:
-        """The image of a name: an alias, or (the beginning of) a fingerprint."""
+        """Look up an image by alias or fingerprint prefix."""
 
     async def send(self, found: Found, write: Write) -> None:
-        """Gives the files of an image to `write`, in the order in which its fingerprint is made of them."""
+        """Download an image and pass its parts to `write`, in the order in which its fingerprint hashes them."""
 
 
 def is_fingerprint(text: str) -> bool:
-    """Whether a text is a whole fingerprint."""
+    """Return whether a string is a full image fingerprint."""
     return _FINGERPRINT.fullmatch(text) is not None
 
 
 def checked(fingerprint: str, server: str) -> str:
-    """A fingerprint that a server has told, which becomes the name of a file. NodeError when it is none."""
+    """Return a fingerprint received from a server, or raise NodeError if it is malformed. It is used as a file name."""
     if not is_fingerprint(fingerprint):
-        raise NodeError(f"{server} names an image by '{fingerprint}', which is no fingerprint")
+        raise NodeError(f"{server} returned '{fingerprint}' for an image, which is not a valid fingerprint")
     return fingerprint
 
 
 async def fetch(file: File, way: Way, write: Write) -> None:
-    """Gives one file to `write`. NodeError with LXD's words when it is not there, or another one."""
+    """Download one image file and pass its bytes to `write`.
+
+    Raises:
+        NodeError: The download failed or the hash does not match.
+    """
     got = hashlib.sha256()
     async with web.exchange(file.url, way) as exchange:
         if exchange.status != 200:

@@ -1,6 +1,7 @@
-"""Images of a server of plain files that lists them in simplestreams' way (spec/images.md 8).
+"""Client for simplestreams image servers, with a cache of their product lists.
 
-Owns what the lists mean and how long they are believed; refuses deltas, which save traffic and nothing else."""
+Delta downloads are not supported, since they only save traffic.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -21,10 +22,11 @@ from lxdnode.node.wire import web
 from lxdnode.node.wire.web import Way
 
 _LIMIT, _OBJECT, _NAME = 64 << 20, 400, 100
-"""Bytes of all lists of a server. Each object counts as so many more, and each comma: that is what `{}` takes in
-memory, and one of many short names."""
+"""Memory budget in bytes for all lists of one server, and the estimated decoded cost of each JSON object and each
+comma.
+"""
 _FRESH = 3600.0
-"""Seconds for which a list is not asked for again, and for as long again it is used when nobody answers."""
+"""Seconds for which a server's listing is cached. It is used for as long again if the server is unreachable."""
 T = TypeVar("T")
 _UBUNTU = "https://cloud-images.ubuntu.com"
 
@@ -66,21 +68,21 @@ class _Product(msgspec.Struct):
 
 
 class Products(msgspec.Struct):
-    """A list of products, as a server has it; what is not used is left out."""
+    """A simplestreams product list, reduced to the fields that are used."""
 
     products: dict[str, _Product] = {}
 
 
 @dataclass(frozen=True)
 class _Listed:
-    """One version of a product, which is one image."""
+    """One version of a simplestreams product, which corresponds to one image."""
 
     product: _Product
     found: Found
     created_at: float
 
     def names(self) -> Iterator[str]:
-        """Its aliases: bare ones for this machine's architecture only."""
+        """Yield the image's aliases. Those without an architecture suffix apply only to the host's architecture."""
         assert self.found.image is not None
         for name in filter(None, self.product.aliases.split(",")):
             if self.found.image.architecture == host_architectures()[0]:
@@ -90,13 +92,13 @@ class _Listed:
 
 @dataclass(frozen=True)
 class Listing:
-    """What a server offers: images by fingerprint, and fingerprints by alias."""
+    """The images on a simplestreams server: images by fingerprint, and fingerprints by alias."""
 
     images: Mapping[str, Found]
     aliases: Mapping[str, str]
 
     def find(self, name: str) -> Found:
-        """The image of an alias, or of the beginning of a fingerprint. NodeError with LXD's words."""
+        """Look up an image by alias or fingerprint prefix. Raise NodeError unless exactly one matches."""
         wanted = self.aliases.get(name, name)
         matching = [one for fingerprint, one in self.images.items() if fingerprint.startswith(wanted)]
         if not matching or not wanted:
@@ -107,12 +109,14 @@ class Listing:
 
 
 def listing(server: str, products: Iterable[Products]) -> Listing:
-    """What lists of products offer; the first image that bears a name has it, the newest of a release."""
+    """Build a listing from simplestreams product lists. Each alias goes to the newest image of the first release with
+    it.
+    """
     listed = [one for each in products for one in _listed(server, each)]
-    # Names are cut short: they are compared for each version, and no other thread runs meanwhile.
+    # Truncate the names: they are compared for every version, and the sort holds the GIL.
     listed.sort(key=lambda one: (one.product.os[:100], one.product.release[:100], -one.created_at))
     aliases: dict[str, str] = {}
-    newest = {id(one.product): one for one in reversed(listed)}  # The others of a product have the same names.
+    newest = {id(one.product): one for one in reversed(listed)}  # A product's other versions have the same aliases.
     for one in (one for one in listed if one is newest[id(one.product)]):
         for name in one.names():
             short = name.removeprefix("ubuntu/") if server.startswith(_UBUNTU) else name
@@ -135,7 +139,7 @@ def _listed(server: str, products: Products) -> Iterator[_Listed]:
 
 
 def _found(server: str, version: _Version) -> Found | None:
-    """The files of a version, a squashfs before a tarball; None when they are not all there."""
+    """Return the files of a product version, preferring squashfs to a tarball, or None if any are missing."""
     by_type = {item.ftype: item for item in version.items.values()}
     metadata = by_type.get("lxd.tar.xz")
     if metadata is None:
@@ -159,7 +163,7 @@ def _image(product: _Product, version: _Version, serial: str, created_at: float,
         "architecture": product.arch,
         "label": version.label,
         "serial": serial,
-        # Cut short, since each version has a copy of its own.
+        # Truncated, since each version has its own copy.
         "description": f"{product.os:.100} {product.release_title:.100} {product.arch}{label} ({serial})",
     }
     *_, metadata = [item for item in version.items.values() if item.ftype == "lxd.tar.xz"]
@@ -174,7 +178,7 @@ def _image(product: _Product, version: _Version, serial: str, created_at: float,
 
 
 def _seconds(text: str, pattern: str) -> float | None:
-    """Unix time of a date in UTC, None for what is none."""
+    """Parse a UTC date into a Unix timestamp, or return None if it is invalid."""
     try:
         return datetime.strptime(text, pattern).replace(tzinfo=UTC).timestamp()
     except ValueError:
@@ -182,14 +186,17 @@ def _seconds(text: str, pattern: str) -> float | None:
 
 
 class Listings:
-    """The lists of the servers that were asked, as long as they are believed."""
+    """Cache of the listings of simplestreams servers."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[str, Way], tuple[float, Listing]] = {}
 
     async def of(self, server: str, way: Way) -> Listing:
-        """What a server offers, by the way that it is reached now. NodeError when it cannot be asked, and was not for
-        two hours."""
+        """Return a server's listing, from the cache if it is fresh and was fetched with the same connection options.
+
+        Raises:
+            NodeError: The server is unreachable and no listing from the last two hours is cached.
+        """
         key = server, way
         known, now = self._known.get(key), trio.current_time()
         if known is not None and now < known[0] + _FRESH:
@@ -214,7 +221,7 @@ async def _ask(server: str, way: Way) -> Listing:
 
 
 class _Lists:
-    """The lists of one server, which may all together be as large as one: it says how many there are."""
+    """Fetches the JSON lists of one server under a shared size limit, because the server controls their number."""
 
     def __init__(self, server: str, way: Way) -> None:
         self._server = server
@@ -222,7 +229,7 @@ class _Lists:
         self._left = _LIMIT
 
     async def get(self, path: str, kind: type[T]) -> T:
-        """A list. NodeError when there is none, or when it is too large."""
+        """Fetch and decode one simplestreams JSON file. Raise NodeError if it is missing, invalid or too large."""
         url = f"{self._server}/{path}"
         answer = await web.ask(url, self._way, limit=self._left)
         if answer.status != 200:
@@ -230,15 +237,15 @@ class _Lists:
         commas = sum(map(answer.body.count, (b",", rb"\u002c", rb"\u002C")))
         self._left -= len(answer.body) + _OBJECT * answer.body.count(b"{") + _NAME * commas
         if self._left < 0:
-            raise NodeError(f"{url} lists more than can be kept in memory")
+            raise NodeError(f"{url} lists more than can be kept in memory: the simplestreams size limit was exceeded")
         try:
             return await trio.to_thread.run_sync(partial(msgspec.json.decode, answer.body, type=kind))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise NodeError(f"{url} is no list of images: {error}") from None
+            raise NodeError(f"{url} is not a valid simplestreams image list: {error}") from None
 
 
 class SimplestreamsServer:
-    """A `Server` of `servers.py`."""
+    """Image server client for the simplestreams protocol."""
 
     def __init__(self, source: Remote, secret: str, way: Way, listings: Listings) -> None:
         if secret:
@@ -248,10 +255,10 @@ class SimplestreamsServer:
         self._listings = listings
 
     async def find(self, name: str) -> Found:
-        """The image of an alias, or of the beginning of a fingerprint."""
+        """Look up an image by alias or fingerprint prefix."""
         return (await self._listings.of(self._server, self._way)).find(name)
 
     async def send(self, found: Found, write: Write) -> None:
-        """Gives both files to `write`, each checked by its own hash."""
+        """Download an image's metadata and rootfs files, verifying the hash of each, and pass them to `write`."""
         for file in found.files:
             await fetch(file, self._way, write)

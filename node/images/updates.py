@@ -1,7 +1,4 @@
-"""Images that were downloaded, as time goes by: newer ones are fetched, those that nobody uses any more go
-(spec/images.md 4).
-
-Owns when that is due, and has the leader's member do it; refuses to know how a server is asked (`downloads.py`)."""
+"""Auto-update downloaded images and expire unused cached ones. Both tasks run on the cluster leader."""
 
 import time
 from collections.abc import Iterator
@@ -23,15 +20,17 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 
 _LOOK = 1.0
-"""Seconds between two looks: to become the leader makes no event."""
+"""Seconds between checks whether an update or expiry run is due."""
 _HOUR = 3600.0
 _DAY = 24 * _HOUR
 _UPDATES, _EXPIRY = "images.auto_update_interval", "images.remote_cache_expiry"
 
 
 def expired(view: View, days: int, now: float) -> Iterator[str]:
-    """The fingerprints of the images that came with containers, and of which none was made for so many days (0: of
-    none). `now`: Unix time."""
+    """Yield the fingerprints of the cached images that have not been used for `days` days.
+
+    With `days` 0, no image expires. `now` is a Unix timestamp.
+    """
     return (fingerprint for fingerprint, _image in rules.all_images(view) if _is_expired(view, fingerprint, days, now))
 
 
@@ -42,28 +41,38 @@ def _is_expired(view: View, fingerprint: str, days: int, now: float) -> bool:
 
 
 def _condemn_expired(draft: Draft, fingerprint: str, days: int) -> bool:
-    """Deletes an image unless it was used, or copied to be kept, since it was found; whether it did. NotFound."""
+    """Mark an image for deletion if it is still expired, and return whether it was.
+
+    It may have been used or made permanent since the scan.
+
+    Raises:
+        NotFound: The image no longer exists.
+    """
     if is_due := _is_expired(draft, fingerprint, days, time.time()):
         rules.condemn(draft, fingerprint)
     return is_due
 
 
 class Updates:
-    """The updates and the expiry of the cluster's images, while this member leads."""
+    """Runs image auto-update and cache expiry while this member is the leader."""
 
     def __init__(self, node: Node, images: Images, downloads: Downloads) -> None:
         self._node = node
         self._images = images
         self._downloads = downloads
         self._asked: set[str] = set()
-        """The servers that are being asked for newer images."""
+        """The servers that are currently being checked for newer images."""
 
     async def refresh(self, fingerprint: str, author: str, report: Report) -> bool:
-        """Looks for a newer image at the source of one, and puts it in its place; whether there was one. NotFound when
-        it has no source; NodeError with LXD's words."""
+        """Replace an image with the newest one from its update source, and return whether there was a newer one.
+
+        Raises:
+            NotFound: The image has no update source.
+            NodeError: The refresh failed.
+        """
         fingerprint, image = rules.find(self._node.store.view(), fingerprint)
         if image.update_source is None:
-            raise NotFound(f"Image source not found: '{fingerprint[:12]}' came from no server")
+            raise NotFound(f"Image source not found: '{fingerprint[:12]}' has no update source")
         kept = Kept(
             auto_update=image.auto_update,
             cached=image.cached,
@@ -76,8 +85,11 @@ class Updates:
         return True
 
     async def keep(self, own: Log) -> None:
-        """Updates images at once and every `images.auto_update_interval` hours, and removes expired ones once a day and
-        when `images.remote_cache_expiry` changes, until cancelled."""
+        """Update and expire images while this member is the leader, until cancelled.
+
+        Updates run immediately and then every `images.auto_update_interval` hours. Expiry runs once a day and whenever
+        `images.remote_cache_expiry` changes.
+        """
         settings = self._node.settings
         updated, looked, days = -float("inf"), trio.current_time(), settings.number(_EXPIRY)
         async with trio.open_nursery() as nursery:
@@ -93,7 +105,7 @@ class Updates:
                     await self._expire(days)
 
     def _update_all(self, nursery: trio.Nursery) -> None:
-        """Begins to update all images. Each server has a task of its own: a slow one holds up its own images alone."""
+        """Start updating all auto-update images, with one task per server so that a slow server delays only its own."""
         images: dict[str, list[str]] = {}
         for fingerprint, image in rules.all_images(self._node.store.view()):
             if image.auto_update and image.update_source is not None:
@@ -111,12 +123,15 @@ class Updates:
 
     async def _update(self, fingerprint: str, server: str) -> None:
         try:
-            rules.check_refreshed(self._node.store.view(), fingerprint, auto_update=True)  # Others came before it.
+            # It may have changed while other images were updated.
+            rules.check_refreshed(self._node.store.view(), fingerprint, auto_update=True)
             if await self.refresh(fingerprint, self._author, lambda _text: None):
                 logger.info("image updated", old=fingerprint, server=server)
         except Exception as error:
-            # Whatever another server sends, and whatever the disk says: the other images' turn comes all the same.
-            logger.warning("image not updated", fingerprint=fingerprint, error=repr(error), exc_info=_unforeseen(error))
+            # No remote or disk error may prevent the other images from being updated.
+            logger.warning(
+                "failed to update image", fingerprint=fingerprint, error=repr(error), exc_info=_unforeseen(error)
+            )
 
     async def _expire(self, days: int) -> None:
         for fingerprint in list(expired(self._node.store.view(), days, time.time())):
@@ -127,9 +142,12 @@ class Updates:
                     await self._images.reconcile(fingerprint)
                     logger.info("image expired", fingerprint=fingerprint)
             except Exception as error:
-                # As above; what is left is removed by the reconciler, or the next day.
+                # Continue with the other images. The reconciler or the next run removes what is left.
                 logger.warning(
-                    "expired image not removed", fingerprint=fingerprint, error=repr(error), exc_info=_unforeseen(error)
+                    "failed to delete expired image",
+                    fingerprint=fingerprint,
+                    error=repr(error),
+                    exc_info=_unforeseen(error),
                 )
 
     @property
@@ -138,5 +156,5 @@ class Updates:
 
 
 def _unforeseen(error: Exception) -> bool:
-    """Whether a failure is a fault of ours, whose traceback the log needs."""
+    """Return whether an error is unexpected, so that its traceback should be logged."""
     return not isinstance(error, NodeError | DriverError | OSError)

@@ -1,1 +1,1 @@
-"""Members: who they are, whom they trust, and how they reach each other."""
+"""Cluster members: their records, authentication and connections to each other."""

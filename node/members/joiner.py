@@ -1,10 +1,10 @@
-"""What a server says of itself that wants to join (node/DESIGN.md, "Joining and leaving")."""
+"""Payload of a server's request to join a cluster."""
 
 import msgspec
 
 
 class Definition(msgspec.Struct):
-    """A pool or a network of the joining server. `driver` is "" for networks."""
+    """A storage pool or network of the joining server. `driver` is "" for a network."""
 
     name: str
     config: dict[str, str] = {}
@@ -12,10 +12,15 @@ class Definition(msgspec.Struct):
 
 
 class Joiner(msgspec.Struct):
-    """What a joining server says of itself. `member_config` has (entity, name, key, value); when it is empty, `pools`
-    and `networks` must match the cluster's (spec/clustering.md 3.2, "preseed form"). `addresses` are its settings that
-    say where it is reached. `proves`: its program shows its own key to members that dial it (`Member.proves_of`).
-    `has_authority`: it is in PKI mode; older programs do not say."""
+    """A server's request to join the cluster.
+
+    Attributes:
+        member_config: (entity, name, key, value) tuples. If empty, as with a preseed, `pools` and `networks` must match
+            the cluster's.
+        addresses: The server's address settings.
+        proves: Whether its version presents its own key to members that connect to it.
+        has_authority: Whether it is in PKI mode. Older versions do not send this.
+    """
 
     name: str
     address: str
@@ -31,5 +36,8 @@ class Joiner(msgspec.Struct):
 
 
 def member_values(joiner: Joiner, entity: str, name: str) -> dict[str, str]:
-    """The values that a joiner gives for a pool or network; a name of "" stands for all of that kind."""
+    """Return a joining server's member-specific configuration for a pool or network.
+
+    Entries with an empty name apply to all entities of that type.
+    """
     return {key: value for kind, of, key, value in joiner.member_config if kind == entity and of in ("", name)}

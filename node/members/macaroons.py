@@ -1,8 +1,7 @@
-"""Macaroons as the clients of httpbakery know them: made to be discharged by an identity server, and read when they
-come back.
+"""Issue and verify macaroons for Candid authentication, using the httpbakery protocol.
 
-Owns their format and what makes one valid; refuses to know settings (`trust.py` does, and imports this module only
-when a client logs in: the library takes 20 MB)."""
+Import this module lazily, because its library takes 20 MB of memory.
+"""
 
 import re
 from collections.abc import Mapping
@@ -16,24 +15,33 @@ logger = structlog.get_logger(__name__)
 
 _COOKIE = "auth"
 _OWN = re.compile(f'(?:^|; *)macaroon-{_COOKIE}="?([^;,"]*)')
-"""Rejected: Python's parser of cookies, which the library would use. It takes ten seconds for 16,000 equals signs."""
+"""Matches the login cookie. Python's cookie parser is avoided: it takes ten seconds for 16,000 equals signs."""
 _LONGEST = 16 * 2**10
-"""Bytes of a login that are looked at: each caveat in them costs the loop some 50 us, also for strangers. Thousands of
-other cookies, or of logins, would cost it 30 ms: they are not looked at."""
+"""Maximum size in bytes of a login. Each caveat blocks the event loop for about 50 us, even for untrusted clients.
+
+Other cookies and further logins are ignored, since thousands of them would take 30 ms.
+"""
 _NAME = re.compile(r"[!-~]+")
-"""Names go into histories and headers."""
+"""Allowed user names. They are written to the history and to HTTP headers."""
 
 
 def offer(
     headers: Mapping[str, str], server: str, public_key: str, secret: str, seconds: int
 ) -> tuple[int, bytes, dict[str, str]]:
-    """(status, body, headers) of the answer that makes a client log in at `server`, for so many seconds."""
+    """Build the discharge-required response that makes a client log in at the identity server `server`.
+
+    Args:
+        seconds: Lifetime of the login.
+
+    Returns:
+        The response's status, body and headers.
+    """
     known = bakery.ThirdPartyStore()
     known.add_info(server, bakery.ThirdPartyInfo(bakery.LATEST_VERSION, bakery.PublicKey.deserialize(public_key)))
     user = checkers.Caveat(location=server, condition="is-authenticated-user")
     asked = {httpbakery.BAKERY_PROTOCOL_HEADER: headers.get(httpbakery.BAKERY_PROTOCOL_HEADER.lower())}
     made = _oven(secret, key=bakery.generate_key(), location=server, locator=known).macaroon(
-        max(1, httpbakery.request_version(asked)),  # The library makes none of version 0.
+        max(1, httpbakery.request_version(asked)),  # The library cannot create version 0 macaroons.
         datetime.now(UTC).replace(tzinfo=None) + timedelta(seconds=seconds),
         [checkers.need_declared_caveat(user, ["username"])],
         [bakery.LOGIN_OP],
@@ -42,7 +50,7 @@ def offer(
 
 
 def user(headers: Mapping[str, str], secret: str) -> str:
-    """Who has logged in, as the identity server calls them; "" when nothing in a request's headers proves it."""
+    """Return the user name proven by the macaroons in a request's headers, or "" if there is no valid login."""
     cookie = _OWN.search(headers.get("cookie", ""))
     shown = ",".join((cookie[1] if cookie else "", headers.get("macaroons", "").partition(",")[0]))
     if len(shown) > _LONGEST:
@@ -50,15 +58,15 @@ def user(headers: Mapping[str, str], secret: str) -> str:
     try:
         logins = httpbakery.extract_macaroons({"Macaroons": shown})
         return next((name for one in logins if (name := _user(one, secret))), "")
-    except Exception as error:  # The library raises whatever its parsers do, and the text is a stranger's.
-        logger.debug("what a client shows is no macaroon", error=repr(error))
+    except Exception as error:  # The input is untrusted, and the library's parsers can raise anything.
+        logger.debug("client sent a malformed macaroon", error=repr(error))
         return ""
 
 
 def _user(macaroons: list[Any], secret: str) -> str:
     thirds = [one.caveat_id_bytes for macaroon in macaroons for one in macaroon.caveats if not one.first_party()]
     if len(set(thirds)) != len(thirds):
-        # The library follows each mention: 30 discharges that name the next one twice would take it for years.
+        # The library follows every reference: 30 discharges that each name the next one twice would take years.
         return ""
     operations, conditions = _oven(secret).macaroon_ops(macaroons)
     checker = checkers.Checker()
@@ -68,12 +76,12 @@ def _user(macaroons: list[Any], secret: str) -> str:
     refused = [why for one in conditions if (why := checker.check_first_party_caveat(context, one))]
     name: str = declared.get("username", "")
     if refused or operations != [bakery.LOGIN_OP] or not _NAME.fullmatch(name):
-        logger.debug("a login is not valid", name=name, why=refused)
+        logger.debug("invalid login macaroon", name=name, why=refused)
         return ""
     return name
 
 
 def _oven(secret: str, **options: Any) -> Any:
-    """What bakes and tastes macaroons. All members have the secret, so that each knows those of the others."""
+    """Return a bakery oven that issues and verifies macaroons. All members share the root key `secret`."""
     store = bakery.MemoryKeyStore(bytes.fromhex(secret))
     return bakery.Oven(root_keystore_for_ops=lambda _operations: store, **options)

@@ -1,7 +1,4 @@
-"""The members as this one sees them now: who leads, who can be reached, and how each looks to a client
-(spec/clustering.md 2).
-
-Owns the bounds of "now"; refuses to change anything (`rules.py` says what may be written)."""
+"""Current role, reachability and status of the cluster members, as seen from this member."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -19,41 +16,41 @@ from lxdnode.raft.transaction import LEVEL
 
 ONLINE, OFFLINE, BLOCKED = "Online", "Offline", "Blocked"
 REACHABLE = 2.0
-"""Seconds within which a member was heard that requests wait for (node/DESIGN.md, "Operations and requests")."""
+"""A member counts as reachable if its last heartbeat was within this many seconds."""
 
 
 class Members:
-    """What the heartbeats of the log tell."""
+    """Live state of the cluster members, derived from Raft heartbeats."""
 
     def __init__(self, store: Store, settings: Settings) -> None:
         self._store = store
         self._settings = settings
 
     def role(self, member: Member) -> str:
-        """leader, voter or spare."""
+        """Return a member's Raft role: leader, voter or spare."""
         if self._store.log.status().leader == member.number:
             return "leader"
         return "voter" if member.voter else "spare"
 
     def reachable(self) -> set[int]:
-        """The numbers of those that were heard just now: requests wait for these only."""
+        """Return the IDs of the members with a very recent heartbeat. Requests wait only for these members."""
         serving = {member.number for member in members(self._store.view())}
         ages = self._store.log.liveness()
         return {number for number, age in ages.items() if age < REACHABLE and number in serving}
 
     def online(self) -> list[Member]:
-        """Those that are not offline and stay, by number: new containers are placed on these."""
+        """Return the members that are online and not leaving, sorted by ID. New containers can be placed on them."""
         threshold = self._settings.number("cluster.offline_threshold")
         ages = self._store.log.liveness()
         serving = [member for member in members(self._store.view()) if member.phase == "member"]
-        if self._store.excluded:  # The others answer, but to refuse.
+        if self._store.excluded:  # The other members respond, but reject this one.
             return [member for member in serving if member.number == self._store.member]
         return [member for member in serving if ages.get(member.number, float("inf")) <= threshold]
 
 
 @dataclass(frozen=True)
 class Condition:
-    """What is known of a member: `status` and `message` in LXD's words, `age` in seconds since the leader heard it."""
+    """A member's status and message in LXD's wording, and the seconds (`age`) since the leader last heard from it."""
 
     status: str
     message: str
@@ -61,8 +58,10 @@ class Condition:
 
 
 class Program(msgspec.Struct, frozen=True):
-    """What a daemon runs. Members tell it each other by heartbeats (`Log.report`): one that is too old for the cluster
-    cannot write it into its document."""
+    """The release and supported schema version of a member's daemon.
+
+    This is sent with heartbeats, because a daemon that is too old for the cluster cannot update its own record.
+    """
 
     version: str
     level: int
@@ -73,14 +72,16 @@ _decoder = msgspec.msgpack.Decoder(Program)
 
 
 def program(member: Member, reports: Mapping[int, bytes]) -> Program:
-    """What a member runs, as it told last; by its document when it told nothing."""
+    """Return a member's daemon version from its latest heartbeat report, or else from its record."""
     report = reports.get(member.number)
     return _decoder.decode(report) if report else Program(member.version, member.knows)
 
 
 def condition(view: View, member: Member, runs: Program, ages: Mapping[int, float], threshold: float) -> Condition:
-    """The condition of a member. One that was never heard is as old as this daemon's own start; one that runs a program
-    too old for the cluster shows an old state and changes nothing."""
+    """Return a member's status: offline, blocked (its daemon is too old for the cluster) or online.
+
+    For a member that has never been heard from, the age counts from this daemon's start.
+    """
     age = ages.get(member.number, float("inf"))
     if age > threshold:
         return Condition(OFFLINE, f"no heartbeat since {duration(age)}", age)
@@ -90,7 +91,7 @@ def condition(view: View, member: Member, runs: Program, ages: Mapping[int, floa
 
 
 def duration(seconds: float) -> str:
-    """Seconds as Go writes a duration: `25.3s`, `1m2.5s`, `1h0m5s`."""
+    """Format seconds as a Go duration, such as `25.3s`, `1m2.5s` or `1h0m5s`."""
     if seconds == float("inf"):
         return "it joined"
     hours, rest = divmod(round(seconds, 1), 3600)

@@ -1,6 +1,4 @@
-"""Connections to the other members: as a client a member shows its own key, and takes only who proves to be a member.
-
-Owns dialling and the pins; refuses to decide who is a member (the documents do)."""
+"""Mutually authenticated TLS connections to other cluster members, pinned to the keys in their records."""
 
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
@@ -30,25 +28,29 @@ from lxdnode.raft.membership import is_removed
 RAFT_PROTOCOL = "lxd-node-raft/1"
 HTTP_PROTOCOL = "http/1.1"
 OWN_NAME = "member.lxd-node"
-"""The server's name (SNI) with which a member asks another one to show its own key instead of the cluster's."""
+"""TLS server name (SNI) that asks a member to present its own certificate instead of the cluster's."""
 _DIAL_LIMIT = 4.0
 AWAY = 4.0
-"""Seconds without a word from a member after which what it was asked is given up: forty heartbeats."""
+"""Seconds without a heartbeat (forty intervals) after which requests to a member are aborted."""
 _LOOK_AGAIN = 0.5
-"""Seconds before one that is away already is given up: a leader that is new has not heard anybody yet."""
+"""Minimum seconds before a member is declared offline, because a new leader has not heard from anyone yet."""
 _QUERY_LIMIT = 120.0
 """Seconds after which a query fails although the member still sends heartbeats."""
 
 
 class Peers:
-    """Dials members by number. `directory` holds server.crt and server.key."""
+    """Connects to cluster members by ID. `directory` contains server.crt and server.key."""
 
     def __init__(self, directory: Path, store: Store) -> None:
         self._directory = directory
         self._store = store
 
     async def connect(self, number: int) -> trio.abc.Stream:
-        """A TLS stream to a member. Unavailable with LXD's words, and what to do, when it cannot be reached."""
+        """Open a TLS connection to a cluster member.
+
+        Raises:
+            Unavailable: The member is unknown or unreachable.
+        """
         found = find_member(self._store.view(), number)
         if found is None:
             raise Unavailable(f"member {number} is not in the cluster")
@@ -56,18 +58,22 @@ class Peers:
         try:
             return await dial_member(self._directory, found.address, keys)
         except Unavailable as error:
-            raise Unavailable(f"{error}. Start lxd-node on member {found.name}, or mend its network") from error
+            raise Unavailable(f"{error}. Start lxd-node on member {found.name}, or check its network") from error
 
     def reach(self, number: int) -> tuple[str, set[str]]:
-        """(address, fingerprints of its key) of a member by its document; neither without one."""
+        """Return a member's address and accepted key fingerprints, or empty values if it has no record."""
         view = self._store.view()
         found = find_member(view, number)
         return (found.address, pins(view, found)) if found else ("", set())
 
     @asynccontextmanager
     async def connected(self, number: int) -> AsyncIterator[trio.abc.Stream]:
-        """As `connect`, for a block. That ends with Unavailable when the member is removed: it need not hang up, and is
-        believed no more."""
+        """Connect to a cluster member for the duration of the block.
+
+        Raises:
+            Unavailable: The member is unreachable, or is removed from the cluster (and thus no longer trusted) while
+                the block runs.
+        """
         stream = await self.connect(number)
         try:
             with ungrouped():
@@ -89,7 +95,7 @@ class Peers:
     async def exchange(
         self, number: int, method: str, path: str, headers: Mapping[str, str] | None = None, body: bytes = b""
     ) -> AsyncIterator[Exchange]:
-        """A request to a member, whose answer is read in chunks inside the block."""
+        """Send an HTTP request to a cluster member, and yield the response for streaming."""
         async with self.connected(number) as stream:
             exchange = Exchange(stream)
             await exchange.send(method, path, headers or {}, body)
@@ -98,7 +104,7 @@ class Peers:
     async def request(
         self, number: int, method: str, path: str, body: object = None, headers: Mapping[str, str] | None = None
     ) -> Answer:
-        """A request to a member with a JSON body, and its whole answer."""
+        """Send an HTTP request with a JSON body to a cluster member, and return the complete response."""
         async with self.connected(number) as stream:
             return await request(stream, method, path, body, headers)
 
@@ -122,8 +128,7 @@ class Peers:
             await trio.sleep(max(left, 0.01))
 
     async def wait_away(self, number: int) -> None:
-        """Returns once a member has not been heard for some seconds: it is stopped, or its network is, and TCP does not
-        know."""
+        """Wait until a member has sent no heartbeat for several seconds, which TCP alone would not detect."""
         while True:
             await trio.sleep(max(AWAY - self._age(number), _LOOK_AGAIN))
             if self._age(number) > AWAY:
@@ -134,8 +139,10 @@ class Peers:
 
 
 class Keyed(Wrapped):
-    """A stream of Raft, which breaks when something comes after its key was given up: somebody else may have had that
-    key. A removed member keeps its own, so that it can still be told of its removal."""
+    """Raft stream that breaks if data arrives after the peer's key was revoked, since the key may be compromised.
+
+    A removed member's key is not revoked, so that it can still be told of its removal.
+    """
 
     def __init__(self, stream: trio.abc.Stream, is_given_up: Callable[[], bool]) -> None:
         super().__init__(stream)
@@ -145,13 +152,19 @@ class Keyed(Wrapped):
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
         data = await self._stream.receive_some(max_bytes)
         if self._is_given_up():
-            raise trio.BrokenResourceError("its key is that member's no more")
+            raise trio.BrokenResourceError("the peer's key is no longer valid for that member")
         return data
 
 
 async def dial_raft(directory: Path, reach: Callable[[], tuple[str, Collection[str]]]) -> Keyed:
-    """A stream of Raft to the member whose address and keys `reach` tells, for as long as it tells the key that was
-    shown. OSError when it cannot be reached."""
+    """Open a Raft stream to a member. The stream breaks if the member's key is later revoked.
+
+    Args:
+        reach: Returns the member's current address and accepted key fingerprints.
+
+    Raises:
+        OSError: The member is unreachable.
+    """
     try:
         stream = await dial_member(directory, *reach(), RAFT_PROTOCOL)
     except Unavailable as error:
@@ -161,19 +174,26 @@ async def dial_raft(directory: Path, reach: Callable[[], tuple[str, Collection[s
 
 
 async def dial_member(directory: Path, address: str, keys: Collection[str], protocol: str = HTTP_PROTOCOL) -> TLSStream:
-    """A TLS stream to the member at `address`, who must show its own key, one of the fingerprints `keys`. The cluster's
-    certificate proves nothing here: all members have its key, and who was removed still has it."""
+    """Open a TLS connection to a member, which must present its own certificate with a fingerprint in `keys`.
+
+    The cluster certificate is not accepted, because every member, including removed ones, has its key.
+    """
     return await dial(directory, address, keys, protocol, name=OWN_NAME)
 
 
 async def dial(
     directory: Path, address: str, pins: Collection[str], protocol: str = HTTP_PROTOCOL, name: str = ""
 ) -> TLSStream:
-    """A TLS stream to `address` (host:port) whose server shows a certificate with one of the fingerprints `pins`.
-    `name` is the server's name that is asked for, "" for none.
+    """Open a TLS connection to `address` (host:port), requiring a certificate with a fingerprint in `pins`.
 
-    The pin is the whole check: chains, names and validity are not looked at, since an expired certificate must not
-    stop a cluster. Unavailable with LXD's words when nobody answers, or somebody else."""
+    The chain, host name and validity period are not checked, because an expired certificate must not stop a cluster.
+
+    Args:
+        name: Server name (SNI) to request, or "" for none.
+
+    Raises:
+        Unavailable: The server is unreachable or presented another certificate.
+    """
     host, _colon, port = address.rpartition(":")
     if not port.isdecimal():
         raise Unavailable(
@@ -190,17 +210,21 @@ async def dial(
                 await trio.aclose_forcefully(raw)
                 raise
     except (OSError, UnicodeError, SSL.Error, trio.TooSlowError, trio.BrokenResourceError) as error:
-        raise Unavailable(f"Unable to connect to: {address}: {str(error) or 'no answer in time'}") from error
+        raise Unavailable(f"Unable to connect to: {address}: {str(error) or 'timed out'}") from error
     except _Unpinned as error:
         raise Unavailable(f"Unable to connect to: {address}: {error}") from error
 
 
 class _Unpinned(Exception):
-    """A handshake with somebody else."""
+    """The server presented a certificate that does not match any pinned fingerprint."""
 
 
 async def _pinned(raw: trio.SocketStream, context: SSL.Context, pins: Collection[str], name: str) -> TLSStream:
-    """TLS over a connection, to the holder of one of some certificates only. _Unpinned when it shows another."""
+    """Perform a client TLS handshake, accepting only the pinned certificates.
+
+    Raises:
+        _Unpinned: The server presented another certificate.
+    """
     judge = _Judge(pins)
     stream = TLSStream(raw, context, dialled=True, name=name, judge=judge)
     try:
@@ -208,14 +232,17 @@ async def _pinned(raw: trio.SocketStream, context: SSL.Context, pins: Collection
     except trio.BrokenResourceError:
         if judge.refused:
             expected = " or ".join(sorted(filter(None, pins)))
-            raise _Unpinned(f"it shows the certificate {judge.refused}, expected {expected}") from None
+            raise _Unpinned(f"the server presented certificate {judge.refused}, expected {expected}") from None
         raise
     return stream
 
 
 class _Judge:
-    """Refuses a certificate within the handshake, which fails at both ends then. Members of the last release end when
-    it has succeeded, and somebody hangs up on them all the same."""
+    """Checks the server's certificate against pinned fingerprints during the TLS handshake.
+
+    A mismatch then fails the handshake on both sides. Members running the previous release exit if a peer disconnects
+    right after a successful handshake.
+    """
 
     def __init__(self, pins: Collection[str]) -> None:
         self._pins = pins
@@ -229,7 +256,7 @@ class _Judge:
 
 
 def _verify(connection: SSL.Connection, certificate: X509, _error: int, depth: int, _is_good: int) -> bool:
-    """What is behind the server's own certificate proves nothing, and is not looked at."""
+    """OpenSSL verify callback that checks the server's leaf certificate against the pins and ignores the chain."""
     return depth > 0 or connection.get_app_data().accepts(dump_certificate(FILETYPE_ASN1, certificate))
 
 
@@ -238,13 +265,13 @@ async def _at_once(step: Callable[[], str]) -> str:
 
 
 def _own_context(directory: Path, protocol: str) -> SSL.Context:
-    """What a dialling member shows and asks for."""
+    """Return the TLS client context with this member's key pair and the given ALPN protocol."""
     return _context(directory, protocol, (directory / "server.crt").stat().st_mtime_ns)
 
 
 @lru_cache(maxsize=8)
 def _context(directory: Path, protocol: str, _written: int) -> SSL.Context:
-    """Kept as long as the key is the same: reading it took 0.75 ms."""
+    """Build a TLS client context, cached by the certificate's modification time because loading takes 0.75 ms."""
     context = SSL.Context(SSL.TLS_CLIENT_METHOD)
     context.set_min_proto_version(SSL.TLS1_2_VERSION)
     context.use_certificate_chain_file(str(directory / "server.crt"))

@@ -1,5 +1,7 @@
-"""What is replicated of the cluster and its members. The member document is the only truth about membership
-(raft/DESIGN.md, "Members"): trust between members and the Raft configuration follow from it."""
+"""Database records of the cluster and its members.
+
+The member record is the single source of truth: trust between members and the Raft configuration are derived from it.
+"""
 
 from typing import Literal
 
@@ -7,17 +9,23 @@ from lxdnode.node.store.documents import Record, Table
 
 Phase = Literal["joining", "learner", "member", "leaving", "removed"]
 STANDALONE = "none"
-"""The name of the one member of a server that is not clustered (spec/clustering.md 1)."""
+"""Member name of a server that is not clustered."""
 
 
 class Member(Record, frozen=True):
-    """`(members, "", NUMBER)`. Raft reads `phase`, `voter` and `fingerprint` (raft/membership.py).
+    """Database record of a cluster member, stored at `(members, "", NUMBER)`.
 
-    `address` is host:port or "" when the member serves no network. `certificate` is the PEM of its own key, which it
-    shows as a client; `next_fingerprint` is that of one that it is about to take, "" for none. `incarnation` is raised
-    at each start of its daemon. `level` is what its program can apply, as the start of incarnation `level_of` reported
-    it: see `knows`. `proves_of` is the incarnation whose program shows its own key to members that dial it.
-    `remover` is the member that has it leave, 0 for none or an older version."""
+    The Raft layer reads `phase`, `voter` and `fingerprint`.
+
+    Attributes:
+        address: host:port, or "" if the member does not listen on the network.
+        certificate: The member's own PEM certificate, which it presents as a client.
+        next_fingerprint: Fingerprint of the certificate that it is switching to, or "".
+        incarnation: Incremented at each daemon start.
+        level: Supported schema version, as reported by incarnation `level_of`. Read it through `knows`.
+        proves_of: The last incarnation whose daemon presents its own certificate to connecting members.
+        remover: ID of the member that is removing this one, or 0 if there is none or it runs an older version.
+    """
 
     number: int
     phase: Phase = "member"
@@ -36,26 +44,33 @@ class Member(Record, frozen=True):
 
     @property
     def life(self) -> str:
-        """Names the time from one start or join of its server until the next. No other member ever has the same."""
+        """Cluster-wide unique token for the member's current daemon run, in the form `ID.INCARNATION`."""
         return f"{self.number}.{self.incarnation}"
 
     @property
     def proves_itself(self) -> bool:
-        """Whether its program shows its own key when it is dialled. One of the first release shows the cluster's, and
-        keeps `proves_of` as it finds it."""
+        """Whether the member's running daemon presents its own certificate to connecting members.
+
+        The first release presents the cluster certificate and does not update `proves_of`.
+        """
         return self.proves_of == self.incarnation
 
     @property
     def knows(self) -> int:
-        """The level that its program can apply. One from before levels were reported raises the incarnation at its
-        start and keeps `level` as it finds it: what an earlier start has reported is not its word."""
+        """Schema version that the member's running daemon supports.
+
+        Old daemons increment the incarnation without updating `level`, so a value from an earlier incarnation is
+        ignored.
+        """
         return self.level if self.level_of == self.incarnation else 1
 
 
 class Cluster(Record, frozen=True):
-    """`(cluster, "", "cluster")`: whether this store is a cluster, and the certificate (PEM) that its servers show.
+    """Database record, at `(cluster, "", "cluster")`, of whether clustering is enabled and of the PEM certificate.
 
-    `private_key` (PEM) is "" until the pair is replaced: before that who joins gets it from the accepting member."""
+    `private_key` is "" until the key pair is first replaced. Until then, a joining server gets the key from the
+    accepting member.
+    """
 
     enabled: bool = False
     certificate: str = ""
@@ -67,4 +82,4 @@ CLUSTERS = Table("cluster", Cluster)
 KIND = "member"
 CLUSTER = "cluster"
 SERVING = ("member", "learner", "leaving")
-"""The phases of a member that lists show and that requests may be sent to."""
+"""Phases in which a member is listed and may receive requests."""

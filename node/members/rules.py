@@ -1,4 +1,4 @@
-"""What may be written about the cluster and its members (spec/clustering.md, raft/DESIGN.md, "Members")."""
+"""Database queries and transactions for the cluster and its members."""
 
 from collections.abc import Iterable
 
@@ -15,63 +15,82 @@ from lxdnode.raft.transaction import LEVEL
 
 
 def is_clustered(view: View) -> bool:
-    """Whether the store is a cluster: its first member was given a name."""
+    """Return whether clustering is enabled."""
     cluster = view.get(CLUSTERS, CLUSTER)
     return cluster is not None and cluster.enabled
 
 
 def shown_pair(view: View) -> KeyPair | None:
-    """The key pair that the cluster's servers show, once it was replaced; before that only `cluster.key` has it."""
+    """Return the cluster's key pair from the database, or None if it was never replaced and is only on disk."""
     cluster = view.get(CLUSTERS, CLUSTER)
     return KeyPair(cluster.certificate, cluster.private_key) if cluster and cluster.private_key else None
 
 
 def show(draft: Draft, pair: KeyPair) -> None:
-    """Has all servers of the cluster show another pair."""
+    """Replace the key pair that all cluster members present to API clients."""
     cluster = draft.get(CLUSTERS, CLUSTER)
     if cluster is None or not cluster.enabled:
-        raise Invalid("This server is not in a cluster: lxd-node certificate replaces its own certificate")
+        raise Invalid('This server is not in a cluster: use "lxd-node certificate" to replace its own certificate')
     draft.put(CLUSTERS, CLUSTER, msgspec.structs.replace(cluster, certificate=pair.certificate, private_key=pair.key))
 
 
 def check_upgraded(needed: Iterable[Member]) -> None:
-    """Invalid while one of some members runs the first release, which knows one certificate of the cluster alone: with
-    another one it would be cut off."""
+    """Check that the given members can cope with a replaced cluster certificate.
+
+    Raises:
+        Invalid: A member runs the first release, which accepts only one cluster certificate and would be cut off.
+    """
     if older := ", ".join(member.name for member in needed if not member.proves_itself):
-        raise Invalid(f"Nothing was changed: {older} must be upgraded first, for this replaces the certificate")
+        raise Invalid(
+            f"Nothing was changed: {older} must be upgraded first, because this operation replaces the cluster "
+            "certificate"
+        )
 
 
 def check_no_members_key(view: View, pair: KeyPair) -> None:
-    """Invalid for a member's own key: all get that of the cluster, and could pose as that member once removed."""
+    """Check that a new cluster key is not also a member's own key.
+
+    Every member gets the cluster key, and could then impersonate that member even after being removed.
+
+    Raises:
+        Invalid: The key belongs to a member.
+    """
     for _id, one in view.all(MEMBERS) if is_clustered(view) else ():
         is_its = pair.fingerprint == one.next_fingerprint or have_one_key(pair.certificate, one.certificate)
         if is_its and one.phase != "removed":
-            raise Invalid(f"This key is the own one of member {one.name}: the cluster needs another")
+            raise Invalid(f"This key belongs to member {one.name}: the cluster needs a different key")
 
 
 def check_own_key(view: View, number: int, certificate: str) -> None:
-    """Invalid when the key of a certificate is no secret of the member with that number: the cluster's, or another
-    member's."""
+    """Check that a certificate's key is unique to the member with ID `number`.
+
+    Raises:
+        Invalid: The key is the cluster's or another member's.
+    """
     cluster = view.get(CLUSTERS, CLUSTER)
     if cluster is not None and have_one_key(certificate, cluster.certificate):
-        raise Invalid("This key is the cluster's, which all members have: a member needs one of its own")
+        raise Invalid("This key is the cluster's, which all members share: each member needs its own key")
     for _id, other in view.all(MEMBERS):
         if other.number != number and other.phase != "removed" and have_one_key(certificate, other.certificate):
-            raise Invalid(f"This key is another member's, that of {other.name}: a member needs one of its own")
+            raise Invalid(f"This key is another member's ({other.name}): each member needs its own key")
 
 
 def members(view: View) -> list[Member]:
-    """The members that serve, by number."""
+    """Return the members that have finished joining and are not removed, sorted by ID."""
     return sorted((m for _id, m in view.all(MEMBERS) if m.phase in SERVING), key=lambda member: member.number)
 
 
 def find_member(view: View, number: int) -> Member | None:
-    """A member by number, whatever its phase."""
+    """Return the member with the given ID in any phase, or None."""
     return view.get(MEMBERS, str(number))
 
 
 def named(view: View, name: str) -> Member:
-    """A serving member by name. NotFound with LXD's words."""
+    """Look up an active cluster member by name.
+
+    Raises:
+        NotFound: There is no such member.
+    """
     found = next((m for m in members(view) if m.name == name), None)
     if found is None:
         raise NotFound(f"Node '{name}' not found")
@@ -79,7 +98,11 @@ def named(view: View, name: str) -> Member:
 
 
 def targeted(view: View, name: str) -> int:
-    """The number of the member that `?target=NAME` means (spec/clustering.md 5). NodeError with LXD's words."""
+    """Return the ID of the member named by a `?target=NAME` parameter.
+
+    Raises:
+        NodeError: There is no such member.
+    """
     try:
         return named(view, name).number
     except NotFound:
@@ -87,21 +110,23 @@ def targeted(view: View, name: str) -> int:
 
 
 def name_of(view: View, number: int) -> str:
-    """The name of a member, as containers and volumes show it in `location`."""
+    """Return a member's name as shown in the `location` of containers and volumes, or "none" if it is unknown."""
     found = find_member(view, number)
     return found.name if found else STANDALONE
 
 
 def first_member(draft: Draft, fresh: Member) -> None:
-    """The member of a new store: the only one, and its voter."""
+    """Initialize a new database with its only member, which is also the only voter."""
     draft.put(CLUSTERS, CLUSTER, Cluster())
     draft.put(MEMBERS, str(fresh.number), msgspec.structs.replace(fresh, level=LEVEL))
     draft.name(KIND, fresh.name, str(fresh.number))
 
 
 def pins(view: View, found: Member) -> set[str]:
-    """The fingerprints by which a member is known when it is dialled. While its program is of the first release the
-    cluster's is one of them, so that members can be upgraded one at a time."""
+    """Return the certificate fingerprints to accept when connecting to a member.
+
+    For a member that runs the first release, this includes the cluster certificate, to allow rolling upgrades.
+    """
     known = {found.fingerprint, found.next_fingerprint} - {""}
     if not found.proves_itself and (shown := view.get(CLUSTERS, CLUSTER)) and shown.certificate:
         known.add(fingerprint_of_pem(shown.certificate))
@@ -109,10 +134,11 @@ def pins(view: View, found: Member) -> set[str]:
 
 
 def start(draft: Draft, number: int, own: KeyPair, version: str) -> Member:
-    """Records a start of a member's daemon: a new incarnation, and what may have changed while it was away.
+    """Record a member's daemon start: increment its incarnation and update its version and certificate.
 
-    A member that fell right before the last step of its join takes that step now; one whose store was lost and fetched
-    is a member like any other again."""
+    A member that crashed just before the last step of its join, or that has resynchronized a lost database, becomes a
+    full member.
+    """
     old = _known(draft, number)
     new = msgspec.structs.replace(
         old,
@@ -131,14 +157,14 @@ def start(draft: Draft, number: int, own: KeyPair, version: str) -> Member:
 
 
 def announce_key(draft: Draft, number: int, fingerprint: str) -> None:
-    """Records that a member is about to take another key: until it has (`take_key`) it is known by both."""
+    """Record that a member is about to switch keys. Both keys are accepted until `take_key` is called."""
     if any(fingerprint == other.fingerprint for other in members(draft) if other.number != number):
-        raise Invalid("This certificate is another member's")
+        raise Invalid("This certificate belongs to another member")
     draft.put(MEMBERS, str(number), msgspec.structs.replace(_known(draft, number), next_fingerprint=fingerprint))
 
 
 def take_key(draft: Draft, number: int, own: KeyPair) -> None:
-    """Records a member's new key as its only one."""
+    """Record a member's new key as its only valid key."""
     taken = msgspec.structs.replace(
         _known(draft, number), fingerprint=own.fingerprint, certificate=own.certificate, next_fingerprint=""
     )
@@ -146,7 +172,11 @@ def take_key(draft: Draft, number: int, own: KeyPair) -> None:
 
 
 def move(draft: Draft, number: int, address: str) -> None:
-    """Records a member's new address. Invalid when it is another member's."""
+    """Change a member's address.
+
+    Raises:
+        Invalid: Another member has that address.
+    """
     for other in members(draft):
         if other.number != number and other.address == address:
             raise Invalid(f"cluster already has node with address {address}")
@@ -154,7 +184,11 @@ def move(draft: Draft, number: int, address: str) -> None:
 
 
 def bootstrap(draft: Draft, number: int, name: str, address: str, certificate: str) -> None:
-    """Makes a standalone server the first member of a cluster. NodeError with LXD's words (spec/clustering.md 3.1)."""
+    """Make a standalone server the first member of a new cluster.
+
+    Raises:
+        NodeError: The server is already clustered or has no address.
+    """
     if is_clustered(draft):
         raise NodeError("the node is already part of a cluster")
     if not address:
@@ -168,9 +202,9 @@ def bootstrap(draft: Draft, number: int, name: str, address: str, certificate: s
 
 
 def stand_alone(draft: Draft, number: int) -> None:
-    """Makes the last member of a cluster a server that is in none, whatever the others have made of it."""
+    """Convert the last member of a cluster into a standalone server, regardless of its current phase."""
     old = find_member(draft, number)
-    assert old is not None, "a store knows whose it is"
+    assert old is not None, "the database contains this member's record"
     draft.put(CLUSTERS, CLUSTER, Cluster())
     alone = msgspec.structs.replace(old, name=STANDALONE, address="", phase="member", voter=True)
     draft.put(MEMBERS, str(number), alone)
@@ -180,15 +214,19 @@ def stand_alone(draft: Draft, number: int) -> None:
 
 
 def check_name(name: str) -> None:
-    """Any text that can stand in a URL and on one line of a list."""
+    """Check that a member name is not empty and contains no slashes, spaces or control characters."""
     if not name or "/" in name or any(character <= " " for character in name):
         raise Invalid(
-            f"Invalid member name '{name}': it may not be empty nor hold slashes, blanks or control characters"
+            f"Invalid member name '{name}': it must not be empty or contain slashes, spaces or control characters"
         )
 
 
 def accept(draft: Draft, joiner: Member) -> Member:
-    """Lets a server join: its document, in phase joining, with the next number. Invalid with LXD's words."""
+    """Add a joining server to the cluster, in phase `joining` and with the next member ID.
+
+    Raises:
+        Invalid: Clustering is not enabled, the server is too old, or its name, address or key is invalid or in use.
+    """
     if not is_clustered(draft):
         raise Invalid("clustering not enabled")
     check_name(joiner.name)
@@ -196,7 +234,7 @@ def accept(draft: Draft, joiner: Member) -> Member:
         raise Invalid("node address must not be empty")
     if joiner.level < draft.state.level:
         raise Invalid(
-            f"level mismatch: cluster has {draft.state.level}, the joining server {joiner.level}: "
+            f"schema version mismatch: cluster has {draft.state.level}, the joining server {joiner.level}: "
             f"install {newer(draft, draft.state.level)} there first"
         )
     number = 1
@@ -221,25 +259,30 @@ def _check_distinct(other: Member, joiner: Member) -> None:
 
 
 def unfinished_joins(view: View, fingerprint: str) -> list[int]:
-    """The numbers under which the server with this key was let in before, and did not become a member."""
+    """Return the member IDs of earlier, incomplete joins by the server with this key fingerprint."""
     found = (other for _id, other in view.all(MEMBERS) if other.fingerprint == fingerprint)
     return [other.number for other in found if other.phase == "joining"]
 
 
 def joining(view: View, name: str) -> Member | None:
-    """The server of that name which was let in, and has not become a member yet."""
+    """Return the member with this name that is still joining, or None."""
     return next((one for _id, one in view.all(MEMBERS) if one.phase == "joining" and one.name == name), None)
 
 
 class OtherLife(Exception):
-    """A member is in this life, and not in the one that was named. It is no NodeError, which a majority would have to
-    confirm in haste: a member that fails at that does not contradict a removed server."""
+    """The member's current incarnation, given as the argument, is not the expected one.
+
+    This is deliberately not a `NodeError`, which would need a read barrier to confirm it. If that timed out, the member
+    would fail to contradict a removed server.
+    """
 
 
 def forget_vote(draft: Draft, number: int, life: str | None) -> None:
-    """Records that a member lost its store, and so whom it voted for: it has no vote until it is a member again.
+    """Demote a member that has lost its database, and with it its Raft vote, until it has resynchronized.
 
-    OtherLife when a `life` is named that is not its present one."""
+    Raises:
+        OtherLife: `life` is given and is not the member's current incarnation.
+    """
     known = _known(draft, number)
     if life not in (None, known.life):
         raise OtherLife(known.life)
@@ -248,20 +291,22 @@ def forget_vote(draft: Draft, number: int, life: str | None) -> None:
 
 
 def set_phase(draft: Draft, number: int, phase: Phase) -> Member:
-    """Moves a member on in its life: joining, learner, member, leaving, removed."""
+    """Set a member's phase: joining, learner, member, leaving or removed."""
     changed = msgspec.structs.replace(_known(draft, number), phase=phase)
     draft.put(MEMBERS, str(number), changed)
     return changed
 
 
 def begin_removal(draft: Draft, number: int, remover: int) -> None:
-    """Has a member give up its vote, since the member `remover` takes it out."""
+    """Mark a member as leaving, which leads to its demotion, and record which member is removing it."""
     draft.put(MEMBERS, str(number), msgspec.structs.replace(_known(draft, number), phase="leaving", remover=remover))
 
 
 def keep(draft: Draft, number: int, remover: int) -> None:
-    """Makes one that `remover` had leaving a member as before; one that has left stays away. Any other is written as it
-    is: the change that has it leave may still be on its way, and must not come after this one."""
+    """Cancel a member's removal that was started by the member `remover`. A completed removal is not undone.
+
+    The record is rewritten even if unchanged, so that a delayed transaction that starts the removal conflicts.
+    """
     found = find_member(draft, number)
     if found is not None and found.phase != "removed":
         if found.phase == "leaving" and found.remover in (0, remover):
@@ -270,11 +315,11 @@ def keep(draft: Draft, number: int, remover: int) -> None:
 
 
 def rename(draft: Draft, name: str, new: str) -> None:
-    """Gives a member another name, which its containers show at once."""
+    """Rename a cluster member. The location of its containers changes immediately."""
     try:
         old = named(draft, name)
     except NotFound:
-        # LXD's words and code for this one (spec/clustering.md 7).
+        # LXD returns this message and status code.
         raise NodeError("expected to update one row, not 0") from None
     check_name(new)
     if draft.find(KIND, new) is not None:
@@ -285,14 +330,21 @@ def rename(draft: Draft, name: str, new: str) -> None:
 
 
 def check_removable(view: View) -> None:
-    """Whether any member may leave without force. NodeError with LXD's words (spec/clustering.md 7)."""
+    """Check that a member can be removed without force.
+
+    Raises:
+        NodeError: The cluster has only one member.
+    """
     if len(members(view)) == 1:
         raise NodeError("node is the only node in the cluster")
 
 
 def remove(draft: Draft, leaving: Member) -> None:
-    """Ends a membership: its name is free, its key is no longer trusted, its number is not used again. All logins end
-    with it, since it knows what signs them. So do the removals that it has begun: nobody else would end them."""
+    """Mark a member as removed, release its name and stop trusting its key. Its ID is never reused.
+
+    All Candid logins are revoked, because the member knows their signing key. Removals that it started are cancelled,
+    because no other member would finish them.
+    """
     current = _known(draft, leaving.number)
     for other in members(draft):
         if other.phase == "leaving" and other.remover == current.number:

@@ -1,1 +1,1 @@
-"""Containers and volumes between servers, over websockets (spec/migration.md)."""
+"""LXD's migration protocol, which transfers containers and volumes between servers over websockets."""

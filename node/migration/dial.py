@@ -1,6 +1,7 @@
-"""The websockets of an operation on another server, dialled by us: who answers is known by its certificate alone.
+"""Connect to the websockets of an operation on another server or cluster member.
 
-Owns the dialling and the socket as `node/wire/sockets.py` describes it; refuses to know what goes over it."""
+The server is authenticated only by its certificate.
+"""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
@@ -16,60 +17,64 @@ from lxdnode.node.wire.waiting import ungrouped
 from lxdnode.node.wire.websocket import upgrade
 
 _DIAL_LIMIT = 10.0
-"""Seconds to connect to an address (spec/migration.md 8)."""
+"""Connection timeout in seconds."""
 _GOODBYE_LIMIT = 1.0
 
 
 class DialledSocket:
-    """One websocket to another server; a `Socket` of `node/wire/sockets.py`."""
+    """An outgoing websocket connection that implements the `Socket` protocol."""
 
     def __init__(self, connection: WebSocketConnection) -> None:
         self._connection = connection
 
     @property
     def is_broken(self) -> bool:
-        """Whether it ended without a goodbye."""
+        """Whether the connection ended without a close frame."""
         closed = self._connection.closed
         return closed is not None and closed.code == 1006
 
     async def receive(self) -> str | bytes:
-        """The next message. trio.EndOfChannel when the other side has gone."""
+        """Return the next message, or raise `trio.EndOfChannel` if the connection is closed."""
         try:
             return await self._connection.get_message()
         except ConnectionClosed:
             raise trio.EndOfChannel from None
 
     async def send(self, message: str | bytes) -> None:
-        """Sends a message. trio.BrokenResourceError when the other side has gone."""
+        """Send a message, or raise `trio.BrokenResourceError` if the connection is closed."""
         try:
             await self._connection.send_message(message)
         except ConnectionClosed as error:
             raise trio.BrokenResourceError("the websocket was closed by the other server") from error
 
     async def close(self, code: int = 1000, reason: str = "") -> None:
-        """Says goodbye, and waits a moment for the other's: a server that is sending files does not listen."""
+        """Send a close frame and wait briefly for the reply. A server that is sending files may never read it."""
         with trio.move_on_after(_GOODBYE_LIMIT), suppress(ConnectionClosed):
             await self._connection.aclose(code, reason)
 
     async def wait_gone(self) -> None:
-        """Never returns: who dials notices the end by what it receives."""
+        """Block forever. The connecting side detects a closed connection when it receives."""
         await trio.sleep_forever()
 
 
 class Dialled:
-    """Sockets by name, as `Sockets.get` gives them."""
+    """The connected websockets of a remote operation, by name."""
 
     def __init__(self, sockets: Mapping[str, DialledSocket]) -> None:
         self._sockets = sockets
 
     async def get(self, name: str) -> DialledSocket:
-        """The socket of that name."""
+        """Return the websocket with the given name."""
         return self._sockets[name]
 
 
 @asynccontextmanager
 async def upgraded(stream: trio.abc.Stream, path: str) -> AsyncIterator[DialledSocket]:
-    """A websocket over a stream to a member, while the block runs. NodeError with its words when it refuses."""
+    """Upgrade a connection to another member to a websocket for the duration of the block.
+
+    Raises:
+        NodeError: The member rejected the upgrade.
+    """
     try:
         with _refusing(path.partition("?")[0]), ungrouped():
             async with trio.open_nursery() as nursery:
@@ -83,10 +88,15 @@ async def upgraded(stream: trio.abc.Stream, path: str) -> AsyncIterator[DialledS
 
 @asynccontextmanager
 async def dialled(operation: str, secrets: Mapping[str, str], certificate: str) -> AsyncIterator[Dialled]:
-    """The sockets of an operation while the block runs, one per secret.
+    """Connect to a remote operation's websockets, one per secret, for the duration of the block.
 
-    `operation`: its URL, `https://ADDRESS/1.0/operations/ID`. `certificate`: PEM of the server's, "" to trust whom the
-    system trusts. NodeError when the server cannot be reached, is another one, or refuses."""
+    Args:
+        operation: URL of the form `https://ADDRESS/1.0/operations/ID`.
+        certificate: The server's certificate in PEM format, or "" to use the system trust store.
+
+    Raises:
+        NodeError: The server is unreachable, has a different certificate, or rejects the connection.
+    """
     pin = web.pin(certificate)
     with _refusing(operation), ungrouped():
         async with trio.open_nursery() as nursery:
@@ -102,7 +112,7 @@ async def dialled(operation: str, secrets: Mapping[str, str], certificate: str) 
 async def dialled_member(
     connect: Callable[[], Awaitable[trio.abc.Stream]], operation: str, secrets: Mapping[str, str]
 ) -> AsyncIterator[Dialled]:
-    """As `dialled`, for the operation with an id at the member to which `connect` gives a stream."""
+    """Connect to the websockets of an operation, given by ID, on the cluster member that `connect` connects to."""
     async with AsyncExitStack() as opened:
         sockets = {}
         for name, secret in secrets.items():
@@ -113,14 +123,14 @@ async def dialled_member(
 
 @contextmanager
 def _refusing(url: str) -> Iterator[None]:
-    """What the library raises in a task of its own, thus out of the nursery, in our words."""
+    """Convert websocket handshake errors to NodeError. The library raises them in its own task, through the nursery."""
     try:
         yield
     except ConnectionRejected as error:
         words = (error.body or b"").decode(errors="replace")
-        raise NodeError(f"{url} refuses the websocket: {error.status_code} {words}") from error
+        raise NodeError(f"{url} rejected the websocket connection: {error.status_code} {words}") from error
     except HandshakeError as error:
-        raise NodeError(f"{url} offers no websocket: {error}") from error
+        raise NodeError(f"Websocket handshake with {url} failed: {error}") from error
 
 
 async def _connect(nursery: trio.Nursery, operation: str, secret: str, pin: str) -> WebSocketConnection:

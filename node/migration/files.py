@@ -1,6 +1,4 @@
-"""The socket of a migration over which volumes go.
-
-Owns the progress that clients see, and how long the other side may be silent; refuses to know what the bytes are."""
+"""The filesystem channel of a migration, with progress reporting and an idle timeout."""
 
 import math
 import time
@@ -16,13 +14,16 @@ from lxdnode.node.errors import NodeError
 from lxdnode.node.wire.sockets import END, Socket
 
 T = TypeVar("T")
-BROKEN_OFF = "The other server broke off the transfer"
+BROKEN_OFF = "The other server aborted the transfer"
 _BETWEEN_REPORTS = 1.0
 
 
 class Files:
-    """The socket of the files as rsync wants it; counts what goes over it. `silence`: seconds without a byte either way
-    that end it."""
+    """Adapts a migration's `fs` websocket to the byte stream that rsync needs, and reports progress.
+
+    Args:
+        silence: Idle timeout. The transfer fails after this many seconds without data in either direction.
+    """
 
     def __init__(
         self,
@@ -52,7 +53,7 @@ class Files:
         return data
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """All that comes until the other side ends its direction."""
+        """Yield received data until the other side signals the end of its stream."""
         while data := await self.receive():
             yield data
 
@@ -64,7 +65,7 @@ class Files:
         self._counted(len(data))
 
     async def send_all(self, stream: AsyncGenerator[bytes, None]) -> None:
-        """Sends a stream, and ends this direction."""
+        """Send a whole stream, then signal the end of the stream."""
         async with aclosing(stream):
             async for data in stream:
                 await self.send(data)
@@ -77,7 +78,7 @@ class Files:
             raise NodeError(BROKEN_OFF) from None
 
     async def _heard(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Does something that waits for the other side, until this has been silent for too long."""
+        """Await a socket operation, raising NodeError if the idle timeout expires first."""
         with trio.CancelScope() as scope:
             self._waiting.add(scope)
             self._be_patient()
@@ -85,7 +86,7 @@ class Files:
                 return await work()
             finally:
                 self._waiting.discard(scope)
-        raise NodeError(f"The other server has been silent for {self._silence:g} s")
+        raise NodeError(f"Transfer timed out: the other server has been silent for {self._silence:g} s")
 
     def _be_patient(self) -> None:
         for scope in self._waiting:
@@ -98,7 +99,7 @@ class Files:
             self._tell()
 
     def _tell(self) -> None:
-        """Now and then, and at the end: what is small is through before the first report."""
+        """Report the transfer progress. This is also called at the end, since small transfers finish before any report."""
         self._reported = time.monotonic()
         speed = int(self._count / max(self._reported - self._since, 0.001))
         self._report(f"{self._name}: {show_size(self._count)} ({show_size(speed)}/s)")

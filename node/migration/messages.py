@@ -1,7 +1,8 @@
-"""The messages on a migration's control socket (spec/migration.md 3), to bytes and back.
+"""Encode and decode the messages on the control websocket of LXD's migration protocol.
 
-Owns what they mean here; refuses to send them. Their form is a table, from which the protobuf library works: generated
-code would be a second, unreadable copy of it."""
+The protobuf classes are built at import time from a table. Generated code would be a second, less readable copy of the
+schema.
+"""
 
 from collections.abc import MutableSequence
 from dataclasses import dataclass, field
@@ -15,22 +16,22 @@ from lxdnode.drivers.host.idmap import Entry, IdMap
 from lxdnode.node.errors import NodeError
 
 RSYNC = 0
-"""The one way of sending files that every server understands (MigrationFSType)."""
+"""`MigrationFSType` value for rsync, the only transfer method that every server supports."""
 BTRFS = 1
-"""Volumes are streams of `btrfs send`: both sides have such pools."""
+"""`MigrationFSType` value for `btrfs send` streams, which requires btrfs pools on both sides."""
 BLOCK = 4
-"""Volumes are disks, of which all bytes are sent as they are (BLOCK_AND_RSYNC)."""
+"""`MigrationFSType` value BLOCK_AND_RSYNC, for block volumes that are sent as raw bytes."""
 LISTED = frozenset({"migration_header", "header_subvolumes"})
-"""What a source may do with those streams: say first which they are, and send the subvolumes in a volume as others."""
+"""btrfs migration features: the source first lists its streams, and sends nested subvolumes as separate streams."""
 EXACT = frozenset({"links", "acls", "checksum"})
-"""What only lxd-node takes of rsync: hard links, ACLs, and files that are compared by their content."""
+"""rsync features that only lxd-node supports: hard links, ACLs and comparison by checksum."""
 LIVE = 0
-"""A running container comes with its processes, whose state goes over a socket of its own (CRIUType CRIU_RSYNC)."""
+"""`CRIUType` value CRIU_RSYNC: a live migration, with the checkpoint sent over a separate websocket."""
 STATELESS = 2
-"""A running container comes without its processes (CRIUType NONE): one more pass over its files follows."""
+"""`CRIUType` value NONE: a running container is sent without its processes, with one final pass over its files."""
 
 LARGEST, MOST_SNAPSHOTS = 512 << 10, 5000
-"""Bytes of a message, and snapshots in it: the store takes no more in one transaction, so that more can never come."""
+"""Maximum message size in bytes, and maximum snapshot count. More would not fit in one database transaction."""
 
 _FIELDS = {
     "MigrationHeader": "1 fs int32!, 2 criu int32, 3 idmap IDMapType*, 4 snapshotNames string*, 5 snapshots Snapshot*, "
@@ -46,14 +47,16 @@ _FIELDS = {
     "1001 description string",
     "MigrationControl": "1 success bool!, 2 message string",
 }
-"""Each field: number, name, type; `!` is required, `*` repeated. Enums have the form of int32 on the wire. The features
-came after the level (seen on LXD 5.0.2's wire); one that is told of none of rsync takes them all as wanted. Numbers
-above 1000 are ours, and LXD passes over them."""
+"""Protobuf schema. Each field is given as number, name and type, where `!` means required and `*` repeated.
+
+Enums are encoded as int32. The feature messages postdate the baseline API and match LXD 5.0.2, which assumes all rsync
+features if that message is absent. Field numbers above 1000 are lxd-node extensions, which LXD ignores.
+"""
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A snapshot that comes along. `architecture`: LXD's number. Dates are Unix seconds."""
+    """Snapshot metadata in a migration header. `architecture` is LXD's architecture ID, and times are Unix timestamps."""
 
     name: str
     config: dict[str, str] = field(default_factory=dict)
@@ -70,9 +73,15 @@ class Snapshot:
 
 @dataclass(frozen=True)
 class Header:
-    """What each side says first. `criu` is None for a container that is stopped. `idmap`: the ids on the source's
-    disk. `features`: what rsync does beyond the level: `xattrs`, `delete`, `compress`; `streams`: see `LISTED`.
-    `refresh`: the sink has the volume, and wants only the `snapshots` that it names."""
+    """The `MigrationHeader` that each side sends first.
+
+    Attributes:
+        criu: None for a stopped container.
+        idmap: On-disk ID map of the source's files.
+        features: Optional rsync features, such as `xattrs`, `delete` and `compress`.
+        streams: Optional btrfs features.
+        refresh: The sink already has the volume, and wants only the listed `snapshots`.
+    """
 
     fs: int = RSYNC
     criu: int | None = None
@@ -84,8 +93,12 @@ class Header:
 
 
 class Subvolume(msgspec.Struct, frozen=True):
-    """What one stream of btrfs is: the volume ("/") of a snapshot, or of the container (""), or what lies at another
-    `path` in it. Backups list their streams in the same way."""
+    """Identifies one btrfs send stream in a migration or backup.
+
+    Attributes:
+        path: "/" for the volume itself, or the path of a nested subvolume.
+        snapshot: Snapshot name, or "" for the container.
+    """
 
     path: str = "/"
     snapshot: str = ""
@@ -98,20 +111,20 @@ class _Subvolumes(msgspec.Struct):
 
 @dataclass(frozen=True)
 class Verdict:
-    """How a side fared: the sink at its end, either side when it gives up."""
+    """The `MigrationControl` result message. The sink sends it at the end, and either side sends it to abort."""
 
     success: bool
     message: str = ""
 
 
 def encode_header(header: Header) -> bytes:
-    """The MigrationHeader of either side."""
+    """Encode a `MigrationHeader` message."""
     message = _new("MigrationHeader", fs=header.fs, predump=False)
     if header.criu is not None:
         message.criu = header.criu
     if header.refresh:
         message.refresh = True
-    message.rsyncFeatures.SetInParent()  # Also when there are none: that says so.
+    message.rsyncFeatures.SetInParent()  # Send it even if empty, to state that there are no features.
     for feature in header.features:
         setattr(message.rsyncFeatures, feature, True)
     for feature in header.streams:
@@ -142,8 +155,13 @@ def _add(message: Any, snapshot: Snapshot) -> None:
 
 
 def decode_header(data: bytes) -> Header:
-    """A MigrationHeader; fields of newer levels are ignored. NodeError when it is none. It may take some
-    seconds when another server means it: call it from a worker thread."""
+    """Decode a `MigrationHeader`, ignoring unknown fields.
+
+    A malicious message can take seconds to decode, so call this from a worker thread.
+
+    Raises:
+        NodeError: The message is invalid.
+    """
     message = _parse("MigrationHeader", data)
     idmap = tuple(
         Entry(one.isuid, one.isgid, Hostid=one.hostid, Nsid=one.nsid, Maprange=one.maprange) for one in message.idmap
@@ -164,9 +182,11 @@ def _features(message: Any) -> frozenset[str]:
 
 
 def _snapshots(message: Any) -> tuple[Snapshot, ...]:
-    """Very old peers send names alone."""
+    """Return the snapshots in a migration header. Very old servers send only their names."""
     if len(message.snapshotNames) > MOST_SNAPSHOTS:
-        raise NodeError(f"The other server sends {len(message.snapshotNames)} snapshots, at most {MOST_SNAPSHOTS} come")
+        raise NodeError(
+            f"The other server announced {len(message.snapshotNames)} snapshots, at most {MOST_SNAPSHOTS} are accepted"
+        )
     if len(message.snapshots) != len(message.snapshotNames):
         return tuple(Snapshot(name) for name in message.snapshotNames)
     return tuple(_snapshot(one) for one in message.snapshots)
@@ -189,25 +209,25 @@ def _snapshot(message: Any) -> Snapshot:
 
 
 def encode_subvolumes(subvolumes: list[Subvolume]) -> bytes:
-    """What says which streams of btrfs follow."""
+    """Encode the JSON header that lists the btrfs streams to follow."""
     return msgspec.json.encode(_Subvolumes(subvolumes))
 
 
 def decode_subvolumes(data: bytes) -> list[Subvolume]:
-    """Which streams of btrfs follow. NodeError when it does not say that."""
+    """Decode the JSON header that lists the btrfs streams to follow, or raise NodeError if it is invalid."""
     try:
         return msgspec.json.decode(data, type=_Subvolumes).subvolumes
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise NodeError(f"The other server does not say which subvolumes it sends: {error}") from None
+        raise NodeError(f"The other server sent an invalid list of subvolumes: {error}") from None
 
 
 def encode_verdict(verdict: Verdict) -> bytes:
-    """The MigrationControl of a side."""
+    """Encode a `MigrationControl` message."""
     return bytes(_new("MigrationControl", success=verdict.success, message=verdict.message).SerializeToString())
 
 
 def decode_verdict(data: bytes) -> Verdict:
-    """A MigrationControl. NodeError when it is none."""
+    """Decode a `MigrationControl` message, or raise NodeError if it is invalid."""
     message = _parse("MigrationControl", data)
     return Verdict(message.success, message.message)
 
@@ -218,28 +238,28 @@ def _new(name: str, **fields: Any) -> Any:
 
 def _parse(name: str, data: bytes) -> Any:
     if len(data) > LARGEST:
-        raise NodeError(f"The other server sent a {name} of {len(data)} bytes, at most {LARGEST} are taken")
+        raise NodeError(f"The other server sent a {name} of {len(data)} bytes, at most {LARGEST} are accepted")
     message = _new(name)
     try:
         message.ParseFromString(data)
     except DecodeError as error:
-        raise NodeError(f"The other server sent no {name}: {error}") from None
+        raise NodeError(f"The other server sent an invalid {name}: {error}") from None
     if not message.IsInitialized():
-        raise NodeError(f"The other server sent no whole {name}")
+        raise NodeError(f"The other server sent an incomplete {name}")
     if _has_bytes(message):
-        raise NodeError(f"The other server sent a {name} with text that is no UTF-8")
+        raise NodeError(f"The other server sent a {name} with text that is not valid UTF-8")
     return message
 
 
 def _has_bytes(value: object) -> bool:
-    """The library gives bytes in the place of a text that it cannot decode."""
+    """Return whether a message contains invalid UTF-8, which protobuf returns as bytes instead of a string."""
     if isinstance(value, Message):
         return any(_has_bytes(inner) for _field, inner in value.ListFields())
     return any(map(_has_bytes, value)) if isinstance(value, MutableSequence) else isinstance(value, bytes)
 
 
 def _build() -> dict[str, Any]:
-    """The library's classes of the table, by full name."""
+    """Build the protobuf message classes from the schema table, keyed by full name."""
     file = descriptor_pb2.FileDescriptorProto(name="lxdnode/migration.proto", package="lxdnode", syntax="proto2")
     for name, fields in _FIELDS.items():
         message = file.message_type.add(name=name)

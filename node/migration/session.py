@@ -1,7 +1,8 @@
-"""Both ends of a migration: words on the control socket, volumes on the other, by rsync or as streams of btrfs
-(spec/migration.md 4).
+"""Source and sink of LXD's migration protocol.
 
-Owns the order and what each side hears when the other gives up; refuses to know containers."""
+Headers and results go over the control websocket. Volumes go over the `fs` websocket, by rsync or as btrfs send
+streams. Each side is told when the other fails.
+"""
 
 import math
 import time
@@ -44,40 +45,46 @@ PROCESSES = "criu"
 NAMES = (CONTROL, FILES)
 LIVE_NAMES = (*NAMES, PROCESSES)
 _OFFERED = frozenset({"xattrs", "delete"})
-"""Compression is left to networks that need it: it costs more than a fast one saves."""
+"""rsync features that the source offers. Compression is not offered: on a fast network it costs more than it saves."""
 _ANSWER_LIMIT = 30.0
-"""Seconds in which a sink that is connected must say what it takes: the source is held for it."""
+"""Seconds within which a connected sink must send its header. The source container is locked during the wait."""
 _PAUSE_LIMIT = 300.0
-"""Seconds for which a container stands still at most while another server takes its files."""
+"""Maximum seconds for which a container stays frozen while another server receives its files."""
 _SLOWEST = 125_000
-"""Bytes in a second (1 Mbit/s): one that goes with its processes stands still for longer, as if over such a link."""
+"""Slowest assumed transfer rate in bytes per second (1 Mbit/s), used to extend the freeze limit of a live migration."""
 _SILENCE = 120.0
-"""Seconds without a byte either way after which processes stand still no longer for who takes them."""
+"""Idle timeout in seconds for the transfer while a live-migrating container is frozen."""
 _START_LIMIT = 300.0
-"""Seconds for which they stand still until they run at the sink, which has all of them."""
+"""Seconds for which the source stays frozen after the transfer, waiting for the sink to restore the container."""
 _END_LIMIT = 30.0
-"""Seconds in which the processes of a container that has left end at the source."""
-_GIVEN_UP = "The other server gave the migration up"
-_NOT_ASKED = "The other server sends the processes of a container, for which nobody has asked"
+"""Seconds for which the sink waits for the source to stop its copy of a live-migrated container."""
+_GIVEN_UP = "The other server aborted the migration"
+_NOT_ASKED = "The other server is attempting a live migration, which was not requested"
 Departing = Callable[[], AbstractAsyncContextManager[Path]]
-"""Lets a container stand still for a block, and gives the directory with the state of its processes. They end after it,
-and go on when it fails."""
+"""Factory for a context manager that checkpoints and freezes a container, and yields the checkpoint directory.
+
+The container is stopped if the block succeeds, and resumes if it fails.
+"""
 Fits = Callable[[list[Subvolume]], bool]
-"""Whether a receiver can be told of these streams of btrfs."""
+"""Callable that returns whether a list of btrfs streams can be announced to the receiver."""
 Report = Callable[[str], None]
-"""Takes the text of `fs_progress`."""
+"""Callback that receives the text for an operation's `fs_progress` metadata."""
 
 
 class Named(Protocol):
-    """The sockets of this side by name: those that clients connect, or those that we dialled."""
+    """The websockets of one side of a migration, by name. They may be incoming or outgoing connections."""
 
     async def get(self, name: str) -> Socket: ...
 
 
 @dataclass(frozen=True)
 class Item:
-    """A volume to send: its name for the progress, and where it is. `still` lets a container that runs on it stand
-    still for a block."""
+    """A volume to send in a migration.
+
+    Attributes:
+        name: Name shown in progress reports.
+        still: Context manager factory that freezes the container running on the volume.
+    """
 
     name: str
     path: Path
@@ -86,9 +93,14 @@ class Item:
 
 @dataclass(frozen=True)
 class Native:
-    """How a pool on btrfs sends. `opened(fits)` has the streams for a block, each with what it is; subvolumes in a
-    volume have their own if their list `fits`. `name`: the container's. `limit`: `rsync.bwlimit` of the pool, for a
-    sink that takes files only."""
+    """How to send a container from a btrfs pool as send streams.
+
+    Attributes:
+        opened: Context manager factory that yields (subvolume, stream) pairs. Nested subvolumes get their own streams
+            if the callable passed to it accepts their list.
+        name: Name of the container.
+        limit: The pool's `rsync.bwlimit`, used if the sink accepts only rsync.
+    """
 
     opened: Callable[[Fits], AbstractAsyncContextManager[Sequence[tuple[Subvolume, AsyncGenerator[bytes, None]]]]]
     name: str
@@ -96,7 +108,7 @@ class Native:
 
 
 async def connected(sockets: Named, names: Iterable[str] = NAMES) -> None:
-    """Returns when the sockets are connected; there is no limit on the time (spec/migration.md 1)."""
+    """Wait, without a timeout, until the named websockets are connected."""
     for name in names:
         await sockets.get(name)
 
@@ -109,11 +121,19 @@ async def send(
     departing: Departing | None = None,
     native: Native | None = None,
 ) -> None:
-    """The source's side: returns when the sink has everything. The volumes go in the order of LXD; the last one twice
-    when the header says that the container runs, which stands still for the second time. `departing`: with its
-    processes, which run there then. `native`: the same volumes as streams, each once, if the sink takes them.
+    """Run the source side of a migration, and return when the sink has received everything.
 
-    NodeError with the sink's words, or that it broke off; DriverError with those of this host, which the sink hears."""
+    Volumes are sent in LXD's order. For a running container, the last volume is sent twice, and the container is frozen
+    for the second pass.
+
+    Args:
+        departing: Performs the cutover of a live migration.
+        native: Sends each volume once as a btrfs stream instead, if the sink accepts that.
+
+    Raises:
+        NodeError: The sink reported an error or disconnected.
+        DriverError: A local operation failed. The sink is notified.
+    """
     control, features = await sockets.get(CONTROL), _OFFERED | header.features
     if header.criu is not None:
         last = items[-1]
@@ -146,18 +166,22 @@ async def send(
 
 
 def _disagreement(offer: Header, answer: Header, *, is_live: bool) -> str:
-    """Why nothing can be sent to who has answered so; "" when it can."""
+    """Return an error message if the sink's header is incompatible with the source's offer, otherwise ""."""
     if is_live and answer.criu != LIVE:
         return "Got no CRIU socket type for live migration"
     if (offer.fs == BLOCK) != (answer.fs == BLOCK):
-        return "One server has a block volume and the other one files: ask for the content type of the source"
+        return (
+            "One server has a block volume and the other a file system volume: request the content type of the source"
+        )
     return ""
 
 
 @asynccontextmanager
 async def _written(volume: Path) -> AsyncIterator[None]:
-    """While a volume is sent that changes, and will be sent again: rsync goes by the times of files then, and a write
-    by a memory mapping shows there only if the page was on the disk before."""
+    """Sync a changing volume before and after an rsync pass that will be repeated.
+
+    rsync compares modification times, and a write through mmap updates the time only if the page was clean.
+    """
     await tree.sync(volume)
     yield
     await tree.sync(volume)
@@ -165,13 +189,23 @@ async def _written(volume: Path) -> AsyncIterator[None]:
 
 @contextmanager
 def limited_pause(size: int = 0) -> Iterator[None]:
-    """While a container stands still for another server, which may be slow, or mean it. NodeError when that takes too
-    long. `size`: bytes for which there is time besides. Rejected: the bytes that go, as it can ask for them again."""
+    """Limit how long a container stays frozen for another server, which may be slow or malicious.
+
+    Args:
+        size: Bytes for which extra time is allowed. The bytes actually sent are not used, because the sink can request
+            data repeatedly.
+
+    Raises:
+        NodeError: The limit was exceeded.
+    """
     limit = _PAUSE_LIMIT + size / _SLOWEST
     with trio.move_on_after(limit) as scope:
         yield
     if scope.cancelled_caught:
-        raise NodeError(f"The container stood still for {limit:.0f} s, and the other server still takes its files")
+        raise NodeError(
+            f"Migration timed out: the container was frozen for {limit:.0f} s, and the other server is still "
+            "receiving its files"
+        )
 
 
 async def _answer(control: Socket) -> Header:
@@ -179,11 +213,14 @@ async def _answer(control: Socket) -> Header:
         with trio.fail_after(_ANSWER_LIMIT):
             return await trio.to_thread.run_sync(decode_header, await _binary(control))
     except trio.TooSlowError:
-        raise NodeError(f"The other server did not say within {_ANSWER_LIMIT:g} s what it takes") from None
+        raise NodeError(f"The other server did not send its migration header within {_ANSWER_LIMIT:g} s") from None
 
 
 class _Sender:
-    """The volumes on their way. The sink decides how: LXD 5.0.2 takes what it knows of rsync, offered or not."""
+    """Sends the volumes of a migration as the sink's header dictates.
+
+    LXD 5.0.2 enables all rsync features that it knows, whether or not they were offered.
+    """
 
     def __init__(self, sockets: Named, answer: Header, report: Report, limit: str) -> None:
         self._sockets = sockets
@@ -194,13 +231,13 @@ class _Sender:
         self._report = report
 
     async def send_all(self, items: Sequence[Item]) -> None:
-        """Sends volumes one after the other."""
+        """Send volumes in sequence."""
         async with self._telling():
             for item in items:
                 await self._send(item)
 
     async def send_streams(self, native: Native) -> None:
-        """Sends volumes one after the other, as what they have in common wants it."""
+        """Send volumes in sequence as incremental btrfs streams."""
         async with self._telling(), native.opened(self._fits) as streams:
             if "migration_header" in self._listed:
                 files = Files(await self._sockets.get(FILES), "subvolumes", self._report)
@@ -214,7 +251,7 @@ class _Sender:
         return self._listed >= LISTED and len(encode_subvolumes(subvolumes)) <= LARGEST
 
     async def send_running(self, items: Sequence[Item], departing: Departing, has_arrived: trio.Event) -> None:
-        """The same, the last one with the processes that run on it."""
+        """Send volumes for a live migration: a pre-copy, then the checkpoint and a final pass while frozen."""
         async with self._telling():
             began = time.time()
             for item in items[:-1]:
@@ -227,7 +264,7 @@ class _Sender:
                 with trio.move_on_after(_START_LIMIT):
                     await has_arrived.wait()
                     return
-                raise NodeError(f"The other server has not started the processes within {_START_LIMIT:g} s")
+                raise NodeError(f"The other server did not restore the container within {_START_LIMIT:g} s")
 
     async def _send(self, item: Item, socket: str = FILES, silence: float = math.inf) -> None:
         async with item.still():
@@ -239,7 +276,7 @@ class _Sender:
 
     @asynccontextmanager
     async def _telling(self) -> AsyncIterator[None]:
-        """The sink hears what fails here."""
+        """Report any failure in the block to the sink."""
         try:
             yield
         except (DriverError, NodeError) as error:
@@ -248,7 +285,7 @@ class _Sender:
 
 
 async def break_off(sockets: Named, reason: str) -> None:
-    """Tells the other side that this one gives up, and why."""
+    """Abort a migration, sending the reason to the other side."""
     await _decide(await sockets.get(CONTROL), Verdict(False, reason))
 
 
@@ -259,21 +296,23 @@ async def _decide(control: Socket, verdict: Verdict) -> None:
 
 
 class Sink:
-    """The sink's side. `hear` and `answer` first, then `fill` per volume in the source's order, then `end`.
+    """The receiving side of a migration.
 
-    Methods raise NodeError with the source's words, or that it broke off, and DriverError with this host's."""
+    Call `hear` and `answer`, then `fill` for each volume in the source's order, then `end`. Methods raise NodeError if
+    the source fails or disconnects, and DriverError if a local operation fails.
+    """
 
     def __init__(self, sockets: Named, report: Report, *, live: bool = False) -> None:
-        """`live`: the processes of a container may come along."""
+        """Initialize the sink. With `live`, it accepts a live migration."""
         self._sockets = sockets
         self._report = report
         self._live = live
         self.header = Header()
         self.has_streams = False
-        """Whether `subvolumes` and `take` follow, instead of `fill`."""
+        """Whether the volumes arrive as btrfs streams, to be read with `subvolumes` and `take` instead of `fill`."""
 
     async def hear(self) -> Header:
-        """Waits for the source, and returns what it offers."""
+        """Wait for the source's migration header and return it."""
         self._control = await self._sockets.get(CONTROL)
         self.header = await trio.to_thread.run_sync(decode_header, await _binary(self._control))
         return self.header
@@ -281,9 +320,13 @@ class Sink:
     async def answer(
         self, *, native: bool = False, is_block: bool = False, only: Collection[str] | None = None
     ) -> None:
-        """Tells the source how to send. `only`: the snapshots that a refresh lacks. `native`: streams of btrfs may
-        come. A container that comes with its processes comes as files: what it changed until they stand still
-        follows. `is_block`: disks are to come, each by `take`."""
+        """Send the sink's migration header, which selects the transfer method.
+
+        Args:
+            native: Accept btrfs streams. A live migration always uses rsync, because it needs a final pass.
+            is_block: Expect block volumes, each to be read with `take`.
+            only: For a refresh, the names of the missing snapshots.
+        """
         self._features, criu = self.header.features & rsync.FEATURES, self.header.criu
         taken = criu if criu is None or (criu == LIVE and self._live) else STATELESS
         self.has_streams = native and self.header.fs == BTRFS and criu != LIVE
@@ -298,15 +341,16 @@ class Sink:
             raise NodeError(_NOT_ASKED)
 
     async def fill(self, path: Path, name: str, socket: str = FILES) -> None:
-        """Fills a volume with the next one of the source; a directory with the state of processes, if the `socket` is
-        theirs."""
+        """Receive the next volume into `path` with rsync, or the checkpoint if `socket` is the CRIU websocket."""
         files = Files(await self._sockets.get(socket), name, self._report)
         has_links = "links" in self._features
         await self._heeding(partial(rsync.receive, path, files, features=self._features, list_first=has_links))
 
     async def subvolumes(self) -> list[Subvolume]:
-        """What the streams are that follow: the volumes of the snapshots, the oldest first, then that of the container.
-        Those that lay in one come after it."""
+        """Return the btrfs streams that will follow: the snapshots, oldest first, and then the container.
+
+        Each volume is followed by its nested subvolumes.
+        """
         volumes = [*(Subvolume("/", one.name) for one in self.header.snapshots), Subvolume("/")]
         if "migration_header" not in self._listed:
             return volumes
@@ -316,21 +360,21 @@ class Sink:
             async for chunk in chunks:
                 text.extend(chunk)
                 if len(text) > LARGEST:
-                    raise NodeError(f"The other server lists its subvolumes in more than {LARGEST} bytes")
+                    raise NodeError(f"The other server's list of subvolumes is more than {LARGEST} bytes")
 
         await self.take("subvolumes", read)
         found = await trio.to_thread.run_sync(decode_subvolumes, bytes(text))
         if [Subvolume("/", one.snapshot) for one in found if one.path == "/"] != volumes:
-            raise NodeError("The other server sends other volumes than it said")
+            raise NodeError("The other server's list of subvolumes does not match its migration header")
         return found
 
     async def take(self, name: str, use: Callable[[AsyncIterator[bytes]], Awaitable[None]]) -> None:
-        """Gives the next stream of the source to `use`."""
+        """Pass the next stream from the source to `use`."""
         files = Files(await self._sockets.get(FILES), name, self._report)
         await self._heeding(partial(use, files.chunks()))
 
     async def _heeding(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Does some work, unless the source says that it has failed."""
+        """Run `work`, aborting it if the source reports a failure."""
         with ungrouped():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._heed)
@@ -338,13 +382,19 @@ class Sink:
                 nursery.cancel_scope.cancel()
 
     async def _heed(self) -> None:
-        """Raises what the source says while it sends: that it has failed."""
+        """Wait for a control message from the source, which during a transfer means failure, and raise it as NodeError."""
         verdict = decode_verdict(await _binary(self._control))
         raise NodeError(verdict.message or _GIVEN_UP)
 
     async def end(self) -> None:
-        """Tells the source that everything is in place. Processes that came have ended there afterwards: a client that
-        moves a container deletes the old one at once. NodeError when it is not there to hear it: they go on there."""
+        """Report success to the source.
+
+        For a live migration, also wait until the source has stopped its copy, because a client that moves a container
+        deletes the source immediately.
+
+        Raises:
+            NodeError: The source of a live migration has disconnected, and so resumes its copy.
+        """
         if self.header.criu == LIVE:
             try:
                 await self._control.send(encode_verdict(Verdict(True)))

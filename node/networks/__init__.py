@@ -1,1 +1,1 @@
-"""Networks: their documents, what is allowed, and this member's bridges."""
+"""Managed networks: database records, validation, and the bridges on this member."""

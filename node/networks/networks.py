@@ -1,7 +1,7 @@
-"""This member's networks: bridges that follow the documents, static leases that follow the containers.
+"""Keep this member's bridges in line with the network records, and its static DHCP leases with the containers.
 
-Owns the defaults that need this host (free subnets) and the order of document and host in a rename; refuses to decide
-what is allowed (`rules.py`)."""
+Also chooses free subnets for new networks, and renames networks.
+"""
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -31,12 +31,12 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 
 _HOSTS_PAUSE = 0.25
-"""Seconds between two rewrites of the static leases: many containers that are made at once cost a few."""
+"""Minimum seconds between rewrites of the static leases, so that creating many containers causes only a few."""
 _TRIGGERS = frozenset({CONTAINERS.name, STATUS.name, PROFILES.name})
 
 
 class Networks(Keeper[Network]):
-    """The networks on this member."""
+    """Manager for the networks on this member."""
 
     entity = "network"
 
@@ -44,32 +44,33 @@ class Networks(Keeper[Network]):
         super().__init__(node, NOUN)
         self.interfaces = interfaces.Listing()
         self._running: dict[str, Bridge] = {}
-        """What this process has brought up, by name, with the configuration that is in force."""
+        """The bridges that this process has started, by name, with their applied configuration."""
         self._hosts: dict[str, list[Host]] = {}
-        """The hosts of each network as they were written last."""
+        """The static leases last written for each network."""
         self._wanted = users.Hosts()
         self.held_addresses: Callable[[], users.Held] = dict
-        """Set by the part that runs containers, which is built after this one."""
+        """Returns the addresses in use by running containers. Set by the container runner, which is created later."""
         self._writing = trio.Lock()
         self.repairs = Repairs(node, self._running, self._writing, self._repair)
 
-    # The host.
+    # Host state
 
     async def make(self, record: Network) -> dict[str, str]:
         part = record.part(self._node.member)
         bridge = self._bridge(record)
-        self._running.pop(record.name, None)  # Else an interface that leaves is taken in again.
-        async with self._writing:  # Else its server is started by who writes static leases, too.
+        # Otherwise the repair task would re-add an interface that is being removed.
+        self._running.pop(record.name, None)
+        async with self._writing:  # Otherwise the static lease writer could also start its dnsmasq.
             hosts = (await self._wanted.by_network(self._node.log, self.held_addresses())).get(record.name, [])
             await bridge.start(hosts)
             self._running[record.name], self._hosts[record.name] = bridge, hosts
-        with suppress(DriverError):  # `repairs` finds it closed, and says so.
+        with suppress(DriverError):  # The repair task detects and logs a firewall that is still closed.
             await bridge.open_firewalls()
         self.repairs.look()
         return part.config
 
     async def unmake(self, record: Network) -> None:
-        self._running.pop(record.name, None)  # Else its server is started again when it ends.
+        self._running.pop(record.name, None)  # Otherwise its dnsmasq would be restarted when it exits.
         self._hosts.pop(record.name, None)
         async with self._writing:
             await self._bridge(record).delete()
@@ -78,28 +79,28 @@ class Networks(Keeper[Network]):
         return Bridge(self._node.directory, record.name, record.whole(self._node.member))
 
     async def shut_down(self) -> None:
-        """Takes all networks down, as a part of the host's own shutdown."""
+        """Stop all networks, for host shutdown."""
         running = dict(self._running)
         self._running.clear()
         for name, bridge in running.items():
             try:
                 await bridge.stop()
             except DriverError as error:
-                logger.warning("network not stopped", network=name, error=str(error))
+                logger.warning("failed to stop network", network=name, error=str(error))
 
     async def _repair(self, name: str) -> None:
         await self._running[name].start(self._hosts.get(name, []))
         await self._running[name].open_firewalls()
 
     async def follow_hosts(self, own: Log) -> None:
-        """Keeps the static leases as the containers are, until cancelled."""
+        """Update the static DHCP leases whenever containers or profiles change, until cancelled."""
         async with own.watch(*_TRIGGERS) as changes:
             async for _ in changes:
                 await self._write_hosts()
                 await trio.sleep(_HOSTS_PAUSE)
 
     async def write_static_leases(self, container: Expanded) -> None:
-        """Returns once the static leases of a container on this member are written: it may ask for its address next."""
+        """Ensure that a local container's static DHCP leases are written, before it requests an address."""
         for nic in users.nics_of(container):
             host, known = users.host_of(nic), self._hosts.get(nic.parent)
             if host is not None and known is not None and host not in known:
@@ -107,7 +108,7 @@ class Networks(Keeper[Network]):
                 return
 
     async def _write_hosts(self) -> None:
-        """One at a time: an older state must not be written over a newer one."""
+        """Rewrite the static leases under a lock, so that an older state cannot overwrite a newer one."""
         async with self._writing:
             await self._write_hosts_of(await self._wanted.by_network(self._node.log, self.held_addresses()))
 
@@ -122,7 +123,7 @@ class Networks(Keeper[Network]):
                 if stale := gone | self._displaced(bridge, hosts):
                     await bridge.forget(stale)
             except (OSError, DriverError) as error:
-                logger.warning("static leases not written", network=name, error=str(error))
+                logger.warning("failed to write static DHCP leases", network=name, error=str(error))
             else:
                 self._hosts[name] = hosts
 
@@ -145,12 +146,16 @@ class Networks(Keeper[Network]):
             return None
         return await trio.to_thread.run_sync(self._bridge(view.named(NETWORKS, name)[1]).dhcp_server)
 
-    # Requests.
+    # API requests
 
     async def complete(self, config: Mapping[str, str], *, is_new: bool) -> dict[str, str]:
-        """A configuration with `auto` replaced by free subnets; a new one gets addresses and NAT where it says nothing.
+        """Return a network configuration with `auto` values resolved to free subnets.
 
-        NodeError with LXD's words when no subnet is free."""
+        A new network also gets addresses and NAT by default.
+
+        Raises:
+            NodeError: No free subnet was found.
+        """
         found = dict(config)
         if is_fan(found):
             if found.get("fan.underlay_subnet", "auto") in ("", "auto"):
@@ -181,12 +186,12 @@ class Networks(Keeper[Network]):
         config[f"ipv{version}.address"] = await addresses.choose(version, routes)
 
     async def check_free(self, name: str) -> None:
-        """Invalid with LXD's words when this host has an interface of that name."""
+        """Raise Invalid if this host already has an interface with the given name."""
         if name in await trio.to_thread.run_sync(interfaces.names):
             raise Invalid("The network already exists")
 
     async def rename(self, name: str, new: str, author: str) -> None:
-        """Gives a network another name: it is stopped, its files move, and it is started under the new name."""
+        """Rename a network: stop it, move its state directory, and start it under the new name."""
         view = self._node.store.view()
         id, record = view.named(NETWORKS, name)
         if new in await trio.to_thread.run_sync(interfaces.names):
@@ -197,7 +202,7 @@ class Networks(Keeper[Network]):
             self._node.store.rehearse(lambda draft: rules.rename(draft, name, new))
             undo.add(f"start network {name}", old.start)
             await old.stop()
-            undo.add("move files back", _move, renamed, old)
+            undo.add("move the network's state directory back", _move, renamed, old)
             _move(old, renamed)
             await self._node.store.transact(
                 lambda draft: rules.rename(draft, name, new),
@@ -209,7 +214,12 @@ class Networks(Keeper[Network]):
         await self.await_changed(id)
 
     def leases(self, name: str) -> list[dict[str, str]]:
-        """The static leases of all containers, then the dynamic ones of this host. NotFound, Invalid, LXD's words."""
+        """Return a network's DHCP leases: the static leases of all containers, then the dynamic leases on this host.
+
+        Raises:
+            NotFound: The network is not managed.
+            Invalid: The lease file cannot be read.
+        """
         view = self._node.store.view()
         if rules.find_id(view, name) is None:
             raise NotFound("Leases not found")

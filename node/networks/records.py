@@ -1,4 +1,4 @@
-"""What is replicated of networks."""
+"""Database records of managed networks."""
 
 from lxdnode.drivers.network.keys import NETWORK
 from lxdnode.node.definitions.records import Definition, Noun, Words
@@ -6,7 +6,7 @@ from lxdnode.node.store.documents import Table
 
 
 class Network(Definition, frozen=True):
-    """`(networks, "", ID)`: a managed bridge."""
+    """Database record of a managed bridge, keyed by network ID."""
 
 
 KIND = "network"

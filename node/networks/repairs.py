@@ -1,7 +1,8 @@
-"""What other programs of this host do to networks while they run, undone.
+"""Repair managed networks that other programs on the host have modified.
 
-Owns when it is looked at and how often it is mended; refuses to know how a network is made. Nothing is asked in turns:
-the kernel tells of interfaces, firewall rules and the end of a dnsmasq."""
+There is no polling: the kernel reports changes to interfaces and firewall rules, and the exit of a dnsmasq. Repeated
+repairs of one network back off exponentially.
+"""
 
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
@@ -23,26 +24,31 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 
 _TOGETHER = 0.5
-"""Seconds in which news come together: a container that starts makes a dozen."""
+"""Seconds for which notifications are coalesced. One container start produces a dozen."""
 _FIRST_REST, _LONGEST_REST = 1.0, 300.0
-"""Seconds for which a network that was mended is left alone: twice as long each time that others go on."""
+"""Initial and maximum seconds between repairs of one network. The delay doubles while the damage keeps recurring."""
 _FORGOTTEN = 60.0
-"""Seconds without damage, beyond its rest, after which a network starts over."""
+"""Seconds without damage, after the backoff has ended, that reset a network's backoff."""
 
 
 class Running(Protocol):
-    """The containers that run on this member (`containers/running/runner.py`)."""
+    """The view of this member's running containers that network repair needs."""
 
     found: trio.Event
-    """Set once they are known."""
+    """Set once the running containers are known."""
 
     def bridged(self) -> Iterable[tuple[str, Nic]]:
-        """The name of each, with each of its interfaces that is in a bridge."""
+        """Yield (container name, NIC) for each bridged NIC of each running container."""
 
 
 class Repairs:
-    """Looks after the networks in `running`; `repair` brings one by name back to its configuration. `writing` is held
-    by who ends a dnsmasq himself for a moment."""
+    """Detects and repairs external changes to this member's networks.
+
+    Args:
+        running: The started bridges, by name.
+        writing: Lock held by code that deliberately restarts a dnsmasq.
+        repair: Reapplies the configuration of the named network.
+    """
 
     def __init__(
         self,
@@ -57,23 +63,23 @@ class Repairs:
         self._repair = repair
         self._news = trio.Event()
         self._has_rules = True
-        """Whether firewall rules have changed since they were read last: that takes a process."""
+        """Whether the firewall rules may have changed since they were last read. Reading them spawns a process."""
         self._resting: dict[str, tuple[float, float]] = {}
-        """By network: until when it is left alone, and for how long."""
+        """(End of backoff, backoff duration) by network name."""
         self._due = math.inf
-        """When the next of them has its turn."""
+        """Time at which the next backoff ends."""
         self._said: dict[str, str] = {}
-        """Why a network cannot be mended, by its name: it is said once."""
+        """Last repair error by network name, so that each is logged only once."""
         self._advised: dict[str, str] = {}
-        """What opens the firewall that cuts a network off, by its name, as it was said."""
+        """Last logged command for opening the firewall that blocks a network, by network name."""
 
     def look(self) -> None:
-        """Has all networks looked at, as one has just been made."""
+        """Request a check of all networks, including their firewall rules."""
         self._has_rules = True
         self._news.set()
 
     async def follow(self, containers: Running, _own: Log) -> None:
-        """Mends what others damage, until cancelled."""
+        """Detect and repair external changes to networks, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._hear, notices.of_links(), False)
             nursery.start_soon(self._hear, notices.of_rules(), True)
@@ -85,7 +91,7 @@ class Repairs:
                 try:
                     await self._look(containers)
                 except (DriverError, OSError) as error:
-                    logger.warning("the networks of this host cannot be looked at", error=str(error))
+                    logger.warning("failed to inspect the host's networks", error=str(error))
 
     async def _hear(self, notices: AsyncIterator[None], of_rules: bool) -> None:
         async for _ in notices:
@@ -93,12 +99,12 @@ class Repairs:
             self._news.set()
 
     async def _await(self, found: trio.Event) -> None:
-        """A bridge that was made anew at the start of this daemon has lost its containers."""
+        """Trigger a check once running containers are known. A bridge recreated at daemon startup has lost its ports."""
         await found.wait()
         self._news.set()
 
     async def _wait_for_news(self) -> None:
-        """Returns when there are some, a dnsmasq has ended, or a network that was left alone has its turn."""
+        """Wait until a notification arrives, a dnsmasq exits, or a network's backoff ends."""
 
         async def watch(bridge: Bridge) -> None:
             await bridge.wait_unserved()
@@ -118,7 +124,8 @@ class Repairs:
     async def _look(self, containers: Running) -> None:
         turns = [until for until, _ in self._resting.values() if until > trio.current_time()]
         self._due = min(turns, default=math.inf)
-        has_rules, self._has_rules = self._has_rules, bool(turns)  # Who rests will have to look at them as well.
+        # Networks in backoff will need to check the rules too.
+        has_rules, self._has_rules = self._has_rules, bool(turns)
         interfaces = await trio.to_thread.run_sync(netlink.own_interfaces)
         listing = await firewall.read() if has_rules else None
         for name, bridge in list(self._running.items()):
@@ -135,12 +142,12 @@ class Repairs:
 
     def _advise(self, name: str, opening: str) -> None:
         if opening and self._advised.get(name) != opening:
-            words = "a firewall of iptables-legacy drops what a network needs: open it yourself"
+            words = "iptables-legacy rules drop traffic that a network needs: allow it manually"
             logger.warning(words, network=name, command=opening)
         self._advised[name] = opening
 
     async def _mend(self, name: str) -> None:
-        """Once, unless it was this daemon itself that worked at the network."""
+        """Repair a network once, if it is still damaged under its lock. The change may have been this daemon's own."""
         id = rules.find_id(self._node.store.view(), name)
         async with self._node.locks.hold(f"network:{id}", "repair"), self._writing:
             interfaces, listing = await trio.to_thread.run_sync(netlink.own_interfaces), await firewall.read()
@@ -153,16 +160,16 @@ class Repairs:
                 await self._repair(name)
             except DriverError as error:
                 if self._said.get(name) != str(error):
-                    words = "others have damaged a network, and it cannot be mended"
+                    words = "failed to repair a network that another program has modified"
                     logger.warning(words, network=name, damage=damage, error=str(error))
                 self._said[name] = str(error)
             else:
                 self._said.pop(name, None)
-                words = "others have damaged a network: mended"
+                words = "repaired a network that another program has modified"
                 logger.warning(words, network=name, damage=damage, next_repair_in=f"{rest:g} s")
 
     def _rest(self, name: str) -> float:
-        """Has a network left alone for a time, and says for how long."""
+        """Start or extend a network's repair backoff, and return its duration in seconds."""
         now = trio.current_time()
         until, before = self._resting.get(name, (-math.inf, 0.0))
         rest = min(2 * before, _LONGEST_REST) if now < until + _FORGOTTEN else _FIRST_REST
@@ -171,15 +178,14 @@ class Repairs:
         return rest
 
     async def _admit(self, name: str, bridge: Bridge) -> None:
-        """Puts interfaces of the host into their bridge that have appeared."""
+        """Add any external interfaces that have appeared on the host to their bridge."""
         try:
             await bridge.admit()
         except DriverError as error:
-            logger.warning("external interface not taken", network=name, error=str(error))
+            logger.warning("failed to add external interface to bridge", network=name, error=str(error))
 
     async def _rejoin(self, containers: Running, interfaces: Mapping[str, netlink.Interface]) -> None:
-        """Puts containers into their bridge that stand alone, as it was deleted and made again: also one that is the
-        host's own."""
+        """Reconnect container NICs whose bridge, managed or not, was deleted and recreated."""
         names = {nic.host_name: name for name, nic in containers.bridged()}
         nics = [nic for _name, nic in containers.bridged()]
         for nic in await trio.to_thread.run_sync(links.find_alone, nics, interfaces):
@@ -187,14 +193,16 @@ class Repairs:
             try:
                 await trio.to_thread.run_sync(links.rejoin, nic)
             except DriverError as error:
-                logger.warning("a container is cut off its bridge", container=name, error=str(error))
+                logger.warning("failed to reconnect container to its bridge", container=name, error=str(error))
             else:
-                logger.info("a container is in its bridge again", container=name, bridge=nic.link)
+                logger.info("reconnected container to its bridge", container=name, bridge=nic.link)
 
     async def _filter_again(self, listing: firewall.Listing) -> None:
-        """Puts the tables of devices back that went with all other rules."""
+        """Recreate the nftables tables of devices after the ruleset was flushed."""
         names = {item["table"]["name"] for item in listing if "table" in item}
         devices = self._node.directory / "devices"
         for note in await trio.to_thread.run_sync(tables.find_removed, devices, names):
             await trio.to_thread.run_sync(tables.renew, note)
-            logger.warning("others have removed the rules of a device: made again", container=note.parent.name)
+            logger.warning(
+                "restored the firewall rules of a device that another program has removed", container=note.parent.name
+            )

@@ -1,4 +1,4 @@
-"""What may be written about networks (spec/networks.md 8 and 9, spec/rest.md 7)."""
+"""Validation and transaction functions for network records."""
 
 from collections.abc import Mapping
 
@@ -20,12 +20,12 @@ IN_USE = "The network is currently in use"
 
 
 def find_id(view: View, name: str) -> str | None:
-    """The id of a network by name, or None for one that is not managed."""
+    """Return the ID of the named network, or None if it is not a managed network."""
     return view.find(KIND, name) if name else None
 
 
 def check_new(name: str, kind: str, config: Mapping[str, str]) -> None:
-    """Refuses what cannot become a network. Invalid with LXD's words."""
+    """Raise Invalid unless a name, type and configuration are acceptable for a new network."""
     try:
         keys.check_name(name)
         if kind not in ("", "bridge"):
@@ -36,13 +36,15 @@ def check_new(name: str, kind: str, config: Mapping[str, str]) -> None:
 
 
 def define(draft: Draft, network: Network, member: int, config: Mapping[str, str]) -> None:
-    """Names a member for a network that a later request creates."""
+    """Define a pending network on one member with its member-specific configuration, as `--target` does."""
     definition_rules.define(NOUN, draft, network, member, config)
 
 
 def begin(draft: Draft, network: Network, me: int) -> str:
-    """Has every member make its part of a network; returns the id. The description of the definition stays when the
-    request has none."""
+    """Begin creating a network on all members, and return its ID.
+
+    If the request has no description, that of the pending network is kept.
+    """
     _check_members(draft, network.name, network.config)
     id = draft.find(KIND, network.name)
     known = draft.get(NETWORKS, id) if id else None
@@ -55,8 +57,10 @@ def begin(draft: Draft, network: Network, me: int) -> str:
 
 
 def _check_members(view: View, name: str, config: Mapping[str, str]) -> None:
-    """Invalid for a subnet that has the address of a member: every member would look for that one in its own bridge,
-    and the cluster fall apart."""
+    """Raise Invalid if a network's subnet contains the address of a cluster member.
+
+    Every member would route that address to its own bridge, which would partition the cluster.
+    """
     for key in ("ipv4.address", "ipv6.address") if is_clustered(view) else ():
         for member in members(view):
             host = member.address.rpartition(":")[0].strip("[]")
@@ -65,7 +69,10 @@ def _check_members(view: View, name: str, config: Mapping[str, str]) -> None:
 
 
 def shown_config(view: View, network: Network, me: int, target: int | None) -> dict[str, str]:
-    """A network's configuration as a client sees it: member keys only of a target, or where there is one member."""
+    """Return a network's configuration as shown to clients.
+
+    Member-specific keys are included only if `target` is given or the server is not clustered.
+    """
     if target is not None:
         return network.whole(target)
     return dict(network.config) if is_clustered(view) else network.whole(me)
@@ -74,8 +81,11 @@ def shown_config(view: View, network: Network, me: int, target: int | None) -> d
 def replace(
     draft: Draft, id: str, description: str, config: Mapping[str, str], me: int, *, is_target: bool = False
 ) -> bool:
-    """Gives a network another configuration; returns whether members have something to do for it. `is_target`: what
-    member `me` has for itself is changed, and nothing else."""
+    """Replace a network's description and configuration, and return whether members must apply the change.
+
+    Args:
+        is_target: Change only the member-specific keys of member `me`.
+    """
     network = draft.get(NETWORKS, id)
     if network is None or network.phase == "deleting":
         raise NotFound
@@ -103,15 +113,18 @@ def replace(
 
 
 def is_used(draft: Draft, name: str) -> bool:
-    """Whether a container is on a network. What is written meanwhile to any container or profile is a conflict."""
+    """Return whether any container uses a network.
+
+    A concurrent write to any container or profile makes the transaction conflict.
+    """
     draft.documents(CONTAINERS.name, "")
     draft.documents(PROFILES.name, "")
-    # The scan itself must not expect each of the thousands of documents that it reads.
+    # Keep the thousands of records that the scan reads out of the transaction's read set.
     return bool(users.containers(draft.peek, name))
 
 
 def rename(draft: Draft, name: str, new: str) -> str:
-    """Gives a network another name; returns the id. Profiles and containers that name it are not changed."""
+    """Rename a network record and return its ID. Profiles and containers that refer to it are not updated."""
     if is_clustered(draft):
         raise Invalid("Renaming a network not supported in LXD clusters")
     id, network = draft.named(NETWORKS, name)
@@ -125,7 +138,11 @@ def rename(draft: Draft, name: str, new: str) -> str:
 
 
 def remove(draft: Draft, name: str) -> str:
-    """Has every member remove its part of a network that nobody uses; returns the id. Invalid with LXD's words."""
+    """Mark an unused network for deletion on all members, and return its ID.
+
+    Raises:
+        Invalid: A container uses the network.
+    """
     id, _network = draft.named(NETWORKS, name)
     if is_used(draft, name):
         raise Invalid(IN_USE)

@@ -1,7 +1,8 @@
-"""Which containers are on which network, found by their expanded nics.
+"""Find the containers and NICs attached to each network, and derive their static DHCP leases.
 
-Owns what counts as a use (spec/networks.md 1). A scan, and not references: a nic may come from a profile, name a
-network before that exists, and keep the name when the network changes its own."""
+This scans the expanded devices instead of keeping references. A NIC can come from a profile, name a network that does
+not exist yet, and keep the old name when a network is renamed.
+"""
 
 import ipaddress
 from collections.abc import Iterator, Mapping
@@ -18,16 +19,16 @@ from lxdnode.node.store.documents import View
 from lxdnode.raft.log import Log
 
 _SLICE = 64
-"""After so many of a scan others may run."""
+"""Number of items that a scan processes before yielding to the event loop."""
 _TYPES = ("bridged", "macvlan", "physical", "sriov")
 Held = Mapping[tuple[str, str], str]
-"""(network, IP or MAC address) -> id of the container that runs or starts with the address on this member."""
+"""Maps (network, IP or MAC address) to the ID of the local running or starting container that holds the address."""
 _NONE_HELD: Held = MappingProxyType({})
 
 
 @dataclass(frozen=True)
 class Nic:
-    """A nic of a container: the host's interface that it hangs on, and what its leases are made of."""
+    """A container NIC, with its parent interface on the host and the addresses for its DHCP leases."""
 
     container: str
     device: str
@@ -39,13 +40,13 @@ class Nic:
 
 
 def nics(view: View) -> Iterator[Nic]:
-    """Every nic of every container, on all members, by container id."""
+    """Yield every NIC of every container on all members, ordered by container ID."""
     for id, _container in view.all(CONTAINERS):
         yield from nics_of(expand(view, id))
 
 
 def nics_of(found: Expanded) -> Iterator[Nic]:
-    """The nics of one container."""
+    """Yield the NICs of one container."""
     for name, device in found.effective_devices.items():
         if nic := describe(found.name, name, device, found.local.get(f"volatile.{name}.hwaddr", "")):
             yield nic
@@ -80,12 +81,12 @@ def _canonical(address: str) -> str:
 
 
 def containers(view: View, network: str) -> list[str]:
-    """The names of the containers on a network, sorted."""
+    """Return the sorted names of the containers attached to a network."""
     return sorted({nic.container for nic in nics(view) if nic.parent == network})
 
 
 async def by_network(view: View) -> dict[str, list[str]]:
-    """Network or interface -> names of the containers on it, sorted: for lists, in one scan."""
+    """Return the sorted names of the containers attached to each network or host interface, in one scan."""
     found: dict[str, set[str]] = {}
     for count, nic in enumerate(nics(view), 1):
         found.setdefault(nic.parent, set()).add(nic.container)
@@ -96,7 +97,7 @@ async def by_network(view: View) -> dict[str, list[str]]:
 
 @dataclass(frozen=True)
 class _Candidate:
-    """A NIC's wish for a static lease. Of several that want one address, the highest `rank` gets it."""
+    """A NIC's request for a static lease. If several request the same address, the highest `rank` wins."""
 
     id: str
     network: str
@@ -105,14 +106,17 @@ class _Candidate:
 
 
 def _candidates(found: Expanded, member: int) -> list[_Candidate]:
-    """Running containers go first, then this member's, then the one that ran last, which may still have the lease."""
+    """Return the static lease requests of a container's NICs.
+
+    Running containers rank first, then this member's, then the most recently used, which may still hold the lease.
+    """
     container, status = found.container, found.status
     rank = (status.state != STOPPED, container.member == member, status.last_used_at, -container.created_at)
     return [_Candidate(found.id, nic.parent, host, rank) for nic in nics_of(found) if (host := host_of(nic))]
 
 
 def _resolve(candidates: list[_Candidate], held: Held) -> dict[str, list[Host]]:
-    """Give each address to one NIC. Of duplicates, dnsmasq would use whichever file it happens to read first."""
+    """Assign each address to one NIC. Given duplicates, dnsmasq would use whichever file it happens to read first."""
     owners = dict(held)
 
     def wins(one: _Candidate, address: str) -> bool:
@@ -130,17 +134,22 @@ def _resolve(candidates: list[_Candidate], held: Held) -> dict[str, list[Host]]:
 
 
 class Hosts:
-    """What each dnsmasq must know of the containers on its network. It is asked after each change of a container, on
-    every member, so it reads only those that have changed since."""
+    """Computes the static DHCP leases of each network incrementally.
+
+    This runs on every member after every container change, so it rereads only the containers that have changed.
+    """
 
     def __init__(self) -> None:
         self._log: Log | None = None
         self._index = 0
         self._of: dict[str, list[_Candidate]] = {}
-        """Container id -> its nics, as they were at `_index` of `_log`."""
+        """Lease requests by container ID, as of the last Raft index read."""
 
     async def by_network(self, log: Log, held: Held = _NONE_HELD) -> dict[str, list[Host]]:
-        """Network -> its hosts in the newest state of a log, by container name. No two share an address."""
+        """Return each network's static leases in the latest database state, sorted by container name.
+
+        No two leases share an address.
+        """
         view, changed = View(log.state), self._changed(log)
         known = {} if changed is None else dict(self._of)
         for count, id in enumerate(view.documents(CONTAINERS.name, "") if changed is None else changed, 1):
@@ -153,7 +162,7 @@ class Hosts:
         return _resolve([one for id in sorted(known) for one in known[id]], held)
 
     def _changed(self, log: Log) -> set[str] | None:
-        """The ids of the containers that may have other nics by now; None when any may."""
+        """Return the IDs of the containers whose NICs may have changed since the last call, or None if any may have."""
         changes = log.changes_since(self._index) if log is self._log else None
         keys = [key for change in changes or () for key in change.keys]
         if changes is None or any(table == PROFILES.name for table, _group, _id in keys):
@@ -162,7 +171,7 @@ class Hosts:
 
 
 def host_of(nic: Nic) -> Host | None:
-    """What a dnsmasq must know of a nic; None for one that it has nothing to do with."""
+    """Return the dnsmasq static lease entry for a NIC, or None if it is not bridged or has no MAC address."""
     if nic.type != "bridged" or not nic.hwaddr:
         return None
     return Host(nic.container, nic.hwaddr, nic.ipv4, nic.ipv6)

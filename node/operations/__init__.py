@@ -1,1 +1,1 @@
-"""Operations and events: work that clients wait for, and what they are told meanwhile."""
+"""Background operations and the event stream that reports on them."""

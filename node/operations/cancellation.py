@@ -39,7 +39,7 @@ class Cancellation:
 
 
 current: ContextVar[Cancellation | None] = ContextVar("cancellation", default=None)
-"""The state of the operation that this task works for, if any."""
+"""Cancellation state of the operation that the current task works for, if any."""
 
 
 @contextmanager

@@ -1,7 +1,7 @@
-"""Events: what happens on this cluster, told to whoever listens on /1.0/events (spec/rest.md 1.8).
+"""Publish logging, operation and lifecycle events to the listeners on /1.0/events.
 
-Owns the listeners and the shape of messages; refuses to wait for a slow listener, and to fetch the events of other
-members (`node/operations/feeds.py`)."""
+Publishing never blocks: a listener that falls too far behind is disconnected.
+"""
 
 import json
 from collections.abc import Iterator, MutableMapping
@@ -22,14 +22,16 @@ logger = structlog.get_logger(__name__)
 
 TYPES = ("logging", "operation", "lifecycle")
 QUEUE = 16384
-"""Messages that a listener may be behind before it is closed: an operation's end must not be missing in between.
-`lxc stop --all` causes about ten messages per container at once. All listeners share the texts."""
+"""Maximum queued messages per listener. It is then disconnected, so that it never silently misses an operation's end.
+
+`lxc stop --all` produces about ten messages per container at once. Listeners share the message strings.
+"""
 _LEVELS = {"debug": "dbug", "info": "info", "warning": "warn", "error": "eror", "exception": "eror", "critical": "crit"}
 _encoder = msgspec.json.Encoder()
 
 
 class Listener:
-    """One who listens. Iterating gives messages as JSON text, and ends when it was too slow."""
+    """An event subscriber. Iterating yields JSON messages, and ends if the subscriber falls too far behind."""
 
     def __init__(self, types: frozenset[str], local: bool) -> None:
         self.types = types
@@ -40,7 +42,7 @@ class Listener:
         return self._receive
 
     def offer(self, message: str) -> bool:
-        """Queues a message; False when the listener is too far behind, and therefore ended."""
+        """Queue a message for this listener. If its queue is full, close the listener and return False."""
         try:
             self._send.send_nowait(message)
         except trio.WouldBlock:
@@ -50,7 +52,7 @@ class Listener:
 
 
 class Events:
-    """The listeners of this member. `changed` is set, and replaced, when the first comes or the last goes."""
+    """This member's event listeners. `changed` is set and replaced whenever a listener subscribes or unsubscribes."""
 
     def __init__(self) -> None:
         self._listeners: set[Listener] = set()
@@ -59,13 +61,16 @@ class Events:
 
     @property
     def has_clients(self) -> bool:
-        """Whether a client (not a member) listens here."""
+        """Whether any client, as opposed to another member, is listening for events."""
         return any(not listener.local for listener in self._listeners)
 
     @contextmanager
     def listen(self, types: frozenset[str], local: bool = False) -> Iterator[Listener]:
-        """A listener for types of events; `local` leaves out what other members sent and what all members see anyhow:
-        that is what members ask of each other."""
+        """Subscribe to the given event types for the duration of the block.
+
+        `local` is used by other members. It omits relayed events, and lifecycle events, which every member emits
+        itself.
+        """
         self._loop = trio.lowlevel.current_trio_token()
         listener = Listener(types - {"lifecycle"} if local else types, local)
         self._listeners.add(listener)
@@ -81,13 +86,15 @@ class Events:
         self.changed = trio.Event()
 
     def operation(self, operation: Operation) -> None:
-        """Tells that an operation of this member was made, changed or ended."""
+        """Publish an event for a local operation that was created, updated or finished."""
         if self._listeners:
             self._publish("operation", operation.render())
 
     def logging(self, _logger: object, method: str, record: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-        """A structlog processor that passes every record on to the listeners, whatever the log file's level is. Threads
-        log as well, and may not wake a listener themselves."""
+        """structlog processor that publishes every log record as an event, regardless of the log level.
+
+        Records from other threads are handed to the event loop first.
+        """
         if self._listeners:
             hidden = ("event", "level", "timestamp", "exc_info")
             context = {key: _text(value) for key, value in record.items() if key not in hidden}
@@ -99,7 +106,7 @@ class Events:
         return record
 
     def pass_on(self, member: int, type: str, timestamp: str, metadata: Any) -> None:
-        """Tells the clients here what member `member` sent."""
+        """Relay an event received from another member to this member's clients."""
         message = {"type": type, "timestamp": timestamp, "metadata": metadata, "node": member}
         self._tell_all(type, message, remote=True)
 
@@ -107,7 +114,7 @@ class Events:
         self._tell_all(type, {"type": type, "timestamp": datetime.now(UTC), "metadata": metadata})
 
     def _tell_all(self, type: str, message: dict[str, Any], remote: bool = False) -> None:
-        """Gives a message to those who listen for a type."""
+        """Send an event to all listeners that have subscribed to its type."""
         text = ""
         for listener in [one for one in self._listeners if type in one.types and not (remote and one.local)]:
             text = text or encode(message)
@@ -115,18 +122,20 @@ class Events:
                 self._listeners.discard(listener)
 
     async def follow(self, history: History, log: Log) -> None:
-        """Emits the lifecycle events of every transaction as it is applied, until cancelled."""
+        """Publish the lifecycle events of each transaction as it is applied, until cancelled."""
         async for item in history.replay(log, log.state.index):
             for message in lifecycle(item):
                 self._tell_all("lifecycle", message)
 
 
 def lifecycle(item: Change | Gap, after: tuple[int, float] = (0, 0)) -> Iterator[dict[str, Any]]:
-    """The messages of a change that follow the one with the id `after`; ids are INDEX.NUMBER, the same on every member.
-    What is not known any more is one message of type gap, so that silence is not taken for "nothing happened":
-    `from` and `to` are the first and the last index that are missing, and `id` is where to go on."""
+    """Yield the lifecycle event messages of a change, skipping those up to the event ID `after`.
+
+    Event IDs have the form INDEX.NUMBER and are the same on every member. Missing history is reported as one `gap`
+    message, in which `from` and `to` are the first and last missing index and `id` is the position to resume from.
+    """
     if isinstance(item, Gap):
-        reason = "no member that could be asked knows these changes any more"
+        reason = "these changes are no longer in the history of any reachable member"
         metadata = {"from": item.after + 1, "to": item.index, "reason": reason}
         yield {"type": "gap", "timestamp": datetime.now(UTC), "metadata": metadata, "id": str(item.index)}
         return
@@ -140,7 +149,7 @@ def lifecycle(item: Change | Gap, after: tuple[int, float] = (0, 0)) -> Iterator
 
 
 def encode(message: dict[str, Any]) -> str:
-    """A message as it is sent. Bytes of a name that are no text become `?`: whoever emits it must not fail by them."""
+    """Encode an event as JSON, replacing undecodable bytes in names with `?` instead of failing."""
     try:
         return _encoder.encode(message).decode()
     except UnicodeEncodeError:
@@ -148,5 +157,5 @@ def encode(message: dict[str, Any]) -> str:
 
 
 def _text(value: object) -> str:
-    """What JSON can say: names of files may have bytes that are no text."""
+    """Convert a value to a JSON-safe string, replacing undecodable bytes (as in file names) with `?`."""
     return str(value).encode(errors="replace").decode()

@@ -1,7 +1,7 @@
-"""The events and operations of the other members, as this member's clients see them.
+"""Relay the events and operations of other cluster members to this member's clients.
 
-Owns a feed (a websocket to /1.0/events) from each peer while a client listens here, and what happens when one breaks
-(api/DESIGN.md, "Requests for other members"); refuses to have any when nobody listens."""
+A websocket to each peer's /1.0/events (a feed) is kept open only while local clients are listening.
+"""
 
 import math
 from collections.abc import Iterable
@@ -26,11 +26,11 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 
 LINGER = 60.0
-"""Seconds that feeds stay after the last client has gone: the next `lxc` command comes soon."""
+"""Seconds to keep feeds open after the last client disconnects, since another `lxc` command often follows."""
 READY_LIMIT = 5.0
-"""Seconds that a 202 waits for the feed of its member."""
+"""Maximum seconds that a forwarded 202 response waits for the event feed from its member."""
 _ACCEPT_LIMIT = 4.0
-"""Seconds in which a member must accept a feed. One that has just started lets it wait for three."""
+"""Seconds for a member to accept a feed. A member that has just started may take three."""
 _PING_EVERY, _PONG_LIMIT = 5.0, 10.0
 _FIRST_DELAY, _LAST_DELAY = 0.2, 3.0
 _TYPES = "operation,logging"
@@ -44,7 +44,7 @@ class _Message(msgspec.Struct):
 
 
 class _Feed:
-    """What is known of one peer: whether its events arrive, and its operations that have not ended."""
+    """State of one peer's event feed: whether it is connected, and the IDs of the peer's running operations."""
 
     def __init__(self) -> None:
         self.live = trio.Event()
@@ -52,7 +52,7 @@ class _Feed:
 
 
 class Feeds:
-    """The feeds of this member."""
+    """Maintains the event feeds from all other cluster members."""
 
     def __init__(self, store: Store, peers: Peers, events: Events) -> None:
         self._store = store
@@ -62,21 +62,23 @@ class Feeds:
         self._feeds: dict[int, _Feed] = {}
 
     async def until_ready(self, number: int) -> None:
-        """Returns when events of a member reach the clients here, or nobody listens. A 202 waits for it: `lxc` waits
-        for the event of the end, and would hang when that came before its feed."""
+        """Wait until a member's events are being relayed, unless no client is listening.
+
+        Call this before forwarding a 202 response. Otherwise `lxc` could miss the operation's final event and hang.
+        """
         if self._events.has_clients:
             with trio.move_on_after(READY_LIMIT):
                 await self._feed(number).live.wait()
 
     async def operations(self) -> list[dict[str, Any]]:
-        """The operations of the other members that are reachable, as objects."""
+        """Return the operations of all other reachable members, as API objects."""
         found: list[dict[str, Any]] = []
 
         async def ask(number: int) -> None:
             try:
                 found.extend(await self._operations_of(number))
             except NodeError as error:
-                logger.info("operations of a member are left out", member=number, error=str(error))
+                logger.info("failed to list the operations of a member", member=number, error=str(error))
 
         async with trio.open_nursery() as nursery:
             for number in self._others():
@@ -84,7 +86,7 @@ class Feeds:
         return found
 
     async def run(self, own: Log) -> None:
-        """Keeps feeds while there are clients, until cancelled; `own`: the log that tells who the members are."""
+        """Keep a feed open to every other member while clients are listening, until cancelled."""
         self._feeds.clear()
         while True:
             while not self._events.has_clients:
@@ -106,7 +108,7 @@ class Feeds:
                 return
 
     async def _follow_members(self, own: Log) -> None:
-        """One feed a member: for those that are there, and for each that comes."""
+        """Start an event feed for each current member and for each member that joins later."""
         started: set[int] = set()
         async with trio.open_nursery() as nursery, own.watch(MEMBERS.name) as changes:
             while True:
@@ -123,17 +125,19 @@ class Feeds:
         return self._feeds.setdefault(number, _Feed())
 
     async def _follow(self, number: int) -> None:
-        """Keeps the feed of one member, with pauses that grow while it cannot be reached."""
+        """Keep one member's event feed connected, with exponential backoff, until that member is removed."""
         feed, delay, said = self._feed(number), _FIRST_DELAY, False
         while not self._fail_lost(number, feed):
             try:
                 await self._read(number, feed)
                 delay = _FIRST_DELAY
             except* _BREAKS as errors:
-                if feed.live.is_set() or not said:  # It is told once, however often it is tried.
+                if feed.live.is_set() or not said:  # Log once per outage.
                     broken = isinstance(errors.exceptions[0], ConnectionClosed)
                     why = "the connection was closed" if broken else str(errors.exceptions[0])
-                    logger.info("no events from a member", member=name_of(self._store.view(), number), why=why)
+                    logger.info(
+                        "cannot receive events from a member", member=name_of(self._store.view(), number), why=why
+                    )
                 said = True
             if feed.live.is_set():
                 feed.live, delay = trio.Event(), _FIRST_DELAY
@@ -141,7 +145,7 @@ class Feeds:
             delay = min(delay * 2, _LAST_DELAY)
 
     async def _read(self, number: int, feed: _Feed) -> None:
-        """Connects, makes good what was missed, and passes on events until the connection ends."""
+        """Connect to a member's event stream, catch up on missed operations, and relay events until it disconnects."""
         async with self._peers.connected(number) as stream, trio.open_nursery() as nursery:
             with trio.fail_after(_ACCEPT_LIMIT):
                 socket = await upgrade(nursery, stream, "lxd-node", f"/1.0/events?type={_TYPES}")
@@ -163,17 +167,25 @@ class Feeds:
             feed.running.add(operation["id"])
 
     async def _make_good(self, number: int, feed: _Feed) -> None:
-        """Tells how the member's operations stand now; those that ended unseen, and are forgotten there, are lost."""
+        """Publish the current state of a member's operations after connecting to it.
+
+        Operations that were running and that the member no longer lists are reported as failed.
+        """
         current = await self._operations_of(number)
         ids = {operation["id"] for operation in current}
         for id in feed.running - ids:
-            self._tell_lost(number, feed, id, "it ended while its member could not be reached: its outcome is unknown")
+            self._tell_lost(
+                number, feed, id, "the operation finished while its member was unreachable: its outcome is unknown"
+            )
         for operation in current:
             self._note(feed, operation)
             self._events.pass_on(number, "operation", operation["updated_at"], operation)
 
     def _fail_lost(self, number: int, feed: _Feed) -> bool:
-        """Fails the operations whose daemon has ended, or is offline; whether the member has left the cluster."""
+        """Report operations as failed if their member has restarted, gone offline or been removed.
+
+        Returns whether the member has left the cluster.
+        """
         member = find_member(self._store.view(), number)
         if member is None or member.phase == "removed":
             incarnation = math.inf
@@ -182,7 +194,9 @@ class Feeds:
         for id in list(feed.running):
             parsed = parse_id(id)
             if parsed is not None and parsed[1] < incarnation:
-                self._tell_lost(number, feed, id, f"member {member.name if member else number} went away")
+                self._tell_lost(
+                    number, feed, id, f"member {member.name if member else number} restarted or went offline"
+                )
         return member is None or member.phase == "removed"
 
     def _is_offline(self, number: int) -> bool:
@@ -200,7 +214,7 @@ class Feeds:
 
 
 async def _keep_alive(socket: WebSocketConnection) -> None:
-    """Notices a member that went without a word."""
+    """Ping a peer's websocket periodically, and raise trio.TooSlowError if it does not respond."""
     while True:
         await trio.sleep(_PING_EVERY)
         with trio.fail_after(_PONG_LIMIT):

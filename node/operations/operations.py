@@ -1,6 +1,4 @@
-"""Operations: one-shot work of this member that a client waits for, watches and may cancel (spec/rest.md 1.6).
-
-Owns their ids, life and rendering; refuses to know what the work is, and to try it again when it fails."""
+"""LXD background operations: one-shot work that a client can wait for, watch and cancel. They are never retried."""
 
 import hashlib
 import secrets
@@ -23,12 +21,14 @@ from lxdnode.node.wire.sockets import Sockets, new_secret
 logger = structlog.get_logger(__name__)
 
 KEPT = 5.0
-"""Seconds that a finished operation is still listed, as in LXD."""
+"""Seconds for which a finished operation is still listed, as in LXD."""
 RESULTS_BUDGET = 8 << 20
-"""Bytes of finished operations that can still be read by ID, about 3000 of them. A client that waits for hundreds of
-operations fetches some results long after their end."""
+"""Memory budget in bytes for finished operations that can still be read by ID (about 3000 of them).
+
+A client that waits for hundreds of operations fetches some results long after they finish.
+"""
 _RESULT_OVERHEAD = 2048
-"""Estimated bytes of an operation's objects, in addition to its texts."""
+"""Estimated memory overhead of an operation in bytes, in addition to its strings."""
 PENDING, RUNNING, CANCELLING, SUCCESS, FAILURE, CANCELLED = 105, 103, 104, 200, 400, 401
 STATUSES = {
     PENDING: "Pending",
@@ -45,7 +45,7 @@ Publish = Callable[["Operation"], None]
 
 
 def _known_as_instances(resources: Resources) -> Resources:
-    """Newer clients look for `instances`, and for URLs below that path."""
+    """Add an `instances` entry that mirrors an operation's `containers` resources, for newer clients."""
     if not resources or "containers" not in resources:
         return resources
     instances = [url.replace("/1.0/containers/", "/1.0/instances/") for url in resources["containers"]]
@@ -53,7 +53,7 @@ def _known_as_instances(resources: Resources) -> Resources:
 
 
 class Operation:
-    """One piece of work. Read its fields, change them through its methods: each change is an event."""
+    """A background operation. Change it only through its methods, which publish an event for each change."""
 
     def __init__(
         self,
@@ -85,26 +85,26 @@ class Operation:
 
     @property
     def url(self) -> str:
-        """Where it is read."""
+        """API URL of the operation."""
         return f"/1.0/operations/{self.id}"
 
     @property
     def is_final(self) -> bool:
-        """Whether its client has been told how it ends."""
+        """Whether the operation has reached a final status: success, failure or cancelled."""
         return self.status >= SUCCESS
 
     @property
     def may_cancel(self) -> bool:
-        """Tokens always; work only while it runs and can be interrupted."""
+        """Whether a client may cancel the operation: always for a token, otherwise only while it is interruptible."""
         return self.kind == "token" or (self._cancellation.allowed and not self.is_final)
 
     def has_secret(self, secret: str) -> bool:
-        """Whether a text is the secret in its metadata, by which strangers take part in it."""
+        """Return whether `secret` matches the one in the operation's metadata, which grants untrusted clients access."""
         known = (self.metadata or {}).get("secret", "")
         return bool(known) and secrets.compare_digest(known.encode(), secret.encode())
 
     def render(self) -> dict[str, Any]:
-        """The operation object of the API."""
+        """Return the operation as an LXD API object."""
         return {
             "id": self.id,
             "class": self.kind,
@@ -120,9 +120,13 @@ class Operation:
         }
 
     def update(self, *, metadata: Mapping[str, Any] | None = None, resources: Resources = None) -> None:
-        """Replaces metadata, resources or both. Invalid once the operation is final."""
+        """Replace the operation's metadata, resources or both, and publish the change.
+
+        Raises:
+            Invalid: The operation has finished.
+        """
         if self.is_final:
-            raise Invalid(f"operation {self.id} has ended: its metadata stays as it is")
+            raise Invalid(f"cannot update operation {self.id}: it has ended")
         if metadata is not None:
             self.metadata = metadata
         if resources is not None:
@@ -131,11 +135,11 @@ class Operation:
         self._publish(self)
 
     def progress(self, key: str) -> Callable[[str], None]:
-        """What shows texts on how far the work is, under a key of the metadata beside what else is there."""
+        """Return a callback that stores a progress message under `key` in the operation's metadata."""
         return lambda text: self.update(metadata={**(self.metadata or {}), key: text})
 
     async def wait(self, timeout: float | None = None) -> None:
-        """Returns when it is final, or after `timeout` seconds (None: no limit)."""
+        """Wait until the operation finishes, or for at most `timeout` seconds if that is not None."""
         if timeout is None:
             await self._final.wait()
         else:
@@ -143,7 +147,11 @@ class Operation:
                 await self._final.wait()
 
     def cancel(self) -> None:
-        """Interrupts the work, or withdraws a token. Invalid with LXD's words when it cannot be."""
+        """Request cancellation of the operation, or revoke it if it is a token.
+
+        Raises:
+            Invalid: The operation is not running or cannot be cancelled.
+        """
         if self.status != RUNNING:
             raise Invalid("Only running operations can be cancelled")
         if not self.may_cancel:
@@ -153,7 +161,9 @@ class Operation:
         self._cancellation.request()
 
     async def perform(self, run: Run | None) -> None:
-        """Runs the work to its end. Never raises but Cancelled: a failure becomes `err`."""
+        """Run the operation's work and set its final status. Errors are stored in `err`; only trio.Cancelled
+        propagates.
+        """
         asking.set(self.author)
         in_doubt.set(lambda error: self._end(FAILURE, str(error)))
         cancellation.current.set(self._cancellation)
@@ -176,36 +186,36 @@ class Operation:
             self._end(FAILURE, words_of(found, " ".join([self.description, *names])))
             logger.warning("operation failed", **self._summary(), why=self.err, **fault)
         except trio.Cancelled:
-            # The daemon ends; nobody can wait for it any more, but who waits now should know.
+            # The daemon is shutting down. Tell the clients that are waiting.
             self._end(FAILURE, "the daemon was shut down")
             raise
 
     def _summary(self) -> dict[str, Any]:
-        """What a line of the daemon's log says: what was done, to which objects, for whom, and how long it took."""
+        """Return the log fields for the operation: description, objects, requestor and duration."""
         objects = [url for urls in (self.resources or {}).values() for url in urls]
-        if fingerprint := (self.metadata or {}).get("fingerprint"):  # Of an image that has just arrived.
+        if fingerprint := (self.metadata or {}).get("fingerprint"):  # Set for a newly imported image.
             objects.append(f"/1.0/images/{fingerprint}")
         seconds = (datetime.now(UTC) - self.created_at).total_seconds()
         return {"what": self.description, "objects": objects, "author": self.author, "seconds": round(seconds, 3)}
 
     def begin(self) -> None:
-        """Marks the work as started."""
+        """Mark the operation as running."""
         self.status = RUNNING
         self._publish(self)
 
     def _end(self, status: int, err: str = "") -> None:
-        if self.is_final:  # Its client was told that the outcome is in doubt, and the work has gone on.
+        if self.is_final:  # It was already failed with an unknown outcome while the work continued.
             return
         self.status, self.err = status, err
         if self.sockets is not None:
             self.sockets.release()
-        # Waiters first, then the event (spec/rest.md 1.8).
+        # Wake the waiters before publishing the event, as LXD does.
         self._final.set()
         self._publish(self)
 
 
 async def _until_cancelled(_operation: Operation) -> None:
-    """The work of a token."""
+    """Block until the operation is cancelled. This is the body of a token operation."""
     with cancellation.interruptible():
         await trio.sleep_forever()
 
@@ -216,7 +226,7 @@ async def _run_interruptibly(run: Run, operation: Operation) -> None:
 
 
 class Operations:
-    """The operations of this member. `nursery` runs their work, `publish` tells the listeners of events."""
+    """Registry of this member's operations. Their work runs in `nursery`, and `publish` emits their events."""
 
     def __init__(self, nursery: trio.Nursery, member: int, incarnation: int, publish: Publish) -> None:
         self._nursery = nursery
@@ -241,13 +251,17 @@ class Operations:
         author: str = "",
         caller: Caller | None = None,
     ) -> Operation:
-        """Makes an operation and starts it at once.
+        """Create an operation and start it immediately.
 
-        `run(operation)` is the work: it ends well, or raises what becomes `err`. `sockets` are those of a websocket
-        operation, whose secrets the caller puts into `metadata`. `cancel`: a client may interrupt `run`, which then
-        undoes what it did. `deferred_cancel`: a client may cancel it, which takes effect where `run` allows it
-        (`cancellation.py`). `resources` maps a kind to URLs. `author`: who asked. `caller`: on whose trust its secrets
-        depend."""
+        Args:
+            run: The work, called with the operation. An exception fails the operation.
+            resources: URLs of the affected objects, by type.
+            sockets: Websockets of the operation. The caller must put their secrets into `metadata`.
+            cancel: Let a client interrupt `run` at any point. `run` must then roll back.
+            deferred_cancel: Let a client cancel, taking effect only at the cancellation points in `run`.
+            author: The requestor.
+            caller: The operation's secrets are valid only while this caller is trusted.
+        """
         if kind == "token" and metadata is None:
             metadata = {"secret": new_secret()}
         id = operation_id(self._member, self._incarnation)
@@ -291,14 +305,19 @@ class Operations:
             self._results_size -= freed
 
     async def carry_out(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Does the work of a request that is answered without an operation, and raises what it raises. Unavailable when
-        its outcome is in doubt: it goes on then."""
+        """Run the work of a synchronous request in the background, wait for it, and propagate its exception.
+
+        Raises:
+            Unavailable: The outcome of a transaction is still unknown. The work continues in the background.
+        """
         told, failures = trio.Event(), list[Exception]()
 
         def fail(error: Exception) -> None:
             if told.is_set():
                 fault = {"exc_info": error} if is_fault(cause(error)) else {}
-                logger.warning("work has failed after its client was answered", why=words_of(cause(error)), **fault)
+                logger.warning(
+                    "background work failed after the response was sent", why=words_of(cause(error)), **fault
+                )
             failures.append(error)
             told.set()
 
@@ -306,7 +325,7 @@ class Operations:
             in_doubt.set(fail)
             try:
                 await work()
-            except Exception as error:  # The request raises it. Here it would end the daemon.
+            except Exception as error:  # Re-raised in the request's task. Raising it here would crash the daemon.
                 fail(error)
             except trio.Cancelled:
                 fail(Unavailable("the daemon was shut down"))
@@ -319,7 +338,11 @@ class Operations:
             raise failures[0]
 
     def get(self, id: str) -> Operation:
-        """An operation of this member. NotFound for an unknown one, and once its result has been dropped."""
+        """Return one of this member's operations by ID.
+
+        Raises:
+            NotFound: The ID is unknown, or the operation's result has been evicted.
+        """
         if id in self._results:
             return self._results[id][0]
         found = self._known.get(id)
@@ -328,35 +351,37 @@ class Operations:
         return found
 
     def all(self) -> list[Operation]:
-        """Those that run or have just finished, the oldest first."""
+        """Return the running and recently finished operations, oldest first."""
         return list(self._known.values())
 
     def tokens(self) -> list[Operation]:
-        """The tokens that nobody has withdrawn or used up."""
+        """Return the token operations that have been neither revoked nor used."""
         return [one for one in self.all() if one.kind == "token" and one.status == RUNNING]
 
     def is_over(self, id: str) -> bool:
-        """Whether an id is one of this member's before its daemon was started anew."""
+        """Return whether an operation ID was issued by an earlier run of this member's daemon."""
         parsed = parse_id(id)
         return parsed is not None and parsed[0] == self._member and parsed[1] < self._incarnation
 
     def belong_to(self, member: int, incarnation: int) -> None:
-        """Makes new operations those of another member number: after this server has joined or left a cluster. Those
-        that run keep their ids, and are found here all the same."""
+        """Set the member ID and incarnation for new operation IDs, e.g. after joining or leaving a cluster.
+
+        Running operations keep their IDs and can still be found.
+        """
         self._member, self._incarnation = member, incarnation
 
     def owner(self, id: str) -> int | None:
-        """The number of the other member that an id names, or None: it is one of ours, or no id of an operation."""
+        """Return the ID of the other member that owns an operation, or None if it is local or the ID is invalid."""
         parsed = None if id in self._known or id in self._results else parse_id(id)
         return None if parsed is None or parsed[0] == self._member else parsed[0]
 
 
 def operation_id(member: int, incarnation: int) -> str:
-    """A valid uuid4 that names member and incarnation (node/DESIGN.md, "Operations and requests"), so that any member
-    can route it.
+    """Generate a valid version 4 UUID that encodes the member and incarnation, so any member can route it.
 
-    60 random bits first, so that ids differ where people look; after the variant's bits 4 random ones, 16 of the
-    member, 32 of the incarnation, and 10 that tell such an id from any other uuid."""
+    It starts with 60 random bits, so that IDs differ visibly. The variant bits are followed by 4 random bits, 16 bits
+    of member ID, 32 of incarnation and a 10-bit checksum.
+    """
     noise, more = secrets.randbits(60), secrets.randbits(4)
     low = (more << 58) | (member << 42) | (incarnation << 10) | _check(noise, more, member, incarnation)
     high = (noise >> 12 << 16) | (4 << 12) | (noise & 0xFFF)
@@ -364,7 +389,7 @@ def operation_id(member: int, incarnation: int) -> str:
 
 
 def parse_id(id: str) -> tuple[int, int] | None:
-    """(member, incarnation) of an operation's id; None for any other text."""
+    """Return the (member ID, incarnation) encoded in an operation ID, or None if it is not such an ID."""
     try:
         parsed = uuid.UUID(id)
     except ValueError:
@@ -378,9 +403,10 @@ def parse_id(id: str) -> tuple[int, int] | None:
 
 
 def lost(id: str, words: str) -> dict[str, Any]:
-    """The operation object of one whose member has gone, and nobody knows how far it came: it failed, and `err` says
-    why. A 404 would leave its client waiting for an end that it never hears of (node/DESIGN.md, "Operations and
-    requests")."""
+    """Return a failed operation object for an operation whose member restarted or became unreachable.
+
+    A 404 would leave the client waiting for a final event that never comes.
+    """
     gone = Operation(id, "task", "", None, None, None, False, "", None, lambda operation: None)
     gone.status, gone.err = FAILURE, words
     return gone.render()

@@ -1,6 +1,4 @@
-"""The configuration keys of containers and profiles (spec/config-keys.md 3 and 4).
-
-Owns which keys exist, their kinds and the rules that bind several of them; refuses to act on any."""
+"""Define and validate the configuration keys of containers and profiles."""
 
 import os
 import re
@@ -27,7 +25,7 @@ from lxdnode.drivers.storage.keys import check_expiry
 from lxdnode.node.profiles.snapshot_keys import DEFAULT_PATTERN, check_pattern, check_schedule
 
 UNPRIVILEGED_ONLY = "LXD_UNPRIVILEGED_ONLY"
-"""The variable of the daemon's environment that, as `true`, has every container keep a user namespace."""
+"""Daemon environment variable that, if `true`, requires every container to use a user namespace."""
 
 SYSCTL = "linux.sysctl."
 _NAMESPACED_SYSCTLS = """
@@ -40,7 +38,7 @@ _VM_ONLY = """
     agent.nic_config boot.debug_edk2 limits.memory.hugepages migration.stateful raw.qemu raw.qemu.conf
     security.agent.metrics security.csm security.secureboot security.sev security.sev.*
 """.split()
-"""LXD ignores these keys for containers too. They appear in profiles that are shared with virtual machines."""
+"""Keys for virtual machines, which LXD also ignores for containers. They appear in profiles shared with VMs."""
 
 
 def _one_line(value: str) -> None:
@@ -51,9 +49,13 @@ def _one_line(value: str) -> None:
 CONTAINER_KEYS = Table(
     "Unknown configuration key: {key}",
     [
-        Key("boot.autostart", boolean, doc="Start with the daemon; unset: as it was when the daemon ended"),
+        Key(
+            "boot.autostart",
+            boolean,
+            doc="Start the container when the daemon starts; if unset, restore its last state",
+        ),
         Key("boot.autostart.delay", integer, "0", doc="Seconds to wait after this container's start"),
-        Key("boot.autostart.priority", integer, "0", doc="Higher starts first"),
+        Key("boot.autostart.priority", integer, "0", doc="Containers with a higher value start first"),
         Key(
             "boot.host_shutdown_timeout",
             integer,
@@ -63,12 +65,17 @@ CONTAINER_KEYS = Table(
             doc="Seconds to wait for a clean stop when the host goes down",
         ),
         Key(
-            "boot.stop.priority", integer, "0", live=True, extension="container_stop_priority", doc="Higher stops first"
+            "boot.stop.priority",
+            integer,
+            "0",
+            live=True,
+            extension="container_stop_priority",
+            doc="Containers with a higher value stop first",
         ),
         Key("cloud-init.network-config", live=True, extension="cloud_init", doc="cloud-init's network configuration"),
         Key("cloud-init.user-data", live=True, extension="cloud_init", doc="cloud-init's user data"),
         Key("cloud-init.vendor-data", live=True, extension="cloud_init", doc="cloud-init's vendor data"),
-        Key("environment.*", live=True, doc="Environment of init and of what exec runs"),
+        Key("environment.*", live=True, doc="Environment variables for init and for executed commands"),
         Key("image.*", live=True, extension="container_image_properties", doc="Properties of the image"),
         Key("limits.cpu", cpus, live=True, doc="Number of CPUs, or a list of them (`0-1,3`)"),
         Key("limits.cpu.allowance", live=True, default="100%", doc="`50%` as a share, `25ms/100ms` as a hard limit"),
@@ -78,15 +85,20 @@ CONTAINER_KEYS = Table(
         Key("limits.memory", memory, live=True, doc="A size, or a percentage of the host's memory"),
         Key("limits.memory.enforce", one_of("soft", "hard"), "hard", live=True, doc="Whether the limit is strict"),
         Key("limits.memory.swap", boolean, "true", live=True, doc="Whether memory may be swapped out"),
-        Key("limits.memory.swap.priority", priority, "10", live=True, doc="How readily memory is swapped out"),
+        Key("limits.memory.swap.priority", priority, "10", live=True, doc="Swap priority of the container's memory"),
         Key(
             "limits.network.priority",
             priority,
             "0",
             live=True,
-            doc="Priority of what is sent, where the kernel has net_prio",
+            doc="Priority of outgoing traffic, if the kernel has the net_prio cgroup controller",
         ),
-        Key("limits.processes", integer, live=True, doc="Most processes; unset: a quarter of what the host can have"),
+        Key(
+            "limits.processes",
+            integer,
+            live=True,
+            doc="Maximum number of processes; if unset, a quarter of the host's limit",
+        ),
         Key("linux.kernel_modules", live=True, doc="Modules to load before the start, separated by commas"),
         *(Key(SYSCTL + name, _one_line, extension="linux_sysctl") for name in _NAMESPACED_SYSCTLS),
         Key("migration.incremental.memory", boolean, "false", live=True, extension="migration_pre_copy"),
@@ -94,18 +106,26 @@ CONTAINER_KEYS = Table(
         Key("migration.incremental.memory.iterations", uint32, "10", live=True, extension="migration_pre_copy"),
         Key("nvidia.runtime", boolean, "false", extension="nvidia_runtime", doc="Pass NVIDIA's runtime libraries"),
         Key("raw.apparmor", live=True, doc="Lines added to the AppArmor profile, where the kernel has AppArmor"),
-        Key("raw.idmap", extension="id_map", doc="Extra `both|uid|gid HOST CONTAINER` lines of ids granted to root"),
+        Key(
+            "raw.idmap",
+            extension="id_map",
+            doc="Extra ID mappings as `both|uid|gid HOST CONTAINER` lines, using host IDs that are delegated to root",
+        ),
         Key("raw.lxc", doc="Lines added to the LXC configuration"),
-        Key("raw.seccomp", extension="container_syscall_filtering", doc="The whole seccomp policy"),
+        Key("raw.seccomp", extension="container_syscall_filtering", doc="The complete seccomp policy"),
         Key("security.devlxd", boolean, "true", live=True, extension="restrict_devlxd", doc="Whether /dev/lxd exists"),
         Key("security.devlxd.images", boolean, "false", live=True, extension="devlxd_images"),
-        Key("security.idmap.base", uint32, extension="id_map_base", doc="First host id of an isolated map"),
+        Key("security.idmap.base", uint32, extension="id_map_base", doc="First host ID of an isolated ID map"),
         Key(
-            "security.idmap.isolated", boolean, "false", extension="id_map", doc="A map shared with no other container"
+            "security.idmap.isolated",
+            boolean,
+            "false",
+            extension="id_map",
+            doc="Use an ID map that no other container shares",
         ),
-        Key("security.idmap.size", uint32, extension="id_map", doc="Length of an isolated map"),
+        Key("security.idmap.size", uint32, extension="id_map", doc="Size of an isolated ID map"),
         Key("security.nesting", boolean, "false", doc="Whether containers may run inside"),
-        Key("security.privileged", boolean, "false", doc="Without a user namespace"),
+        Key("security.privileged", boolean, "false", doc="Run the container without a user namespace"),
         Key("security.protection.delete", boolean, "false", live=True, extension="container_protection_delete"),
         Key("security.syscalls.allow", doc="The only system calls that are allowed, one per line"),
         Key("security.syscalls.deny", doc="System calls to deny, one per line"),
@@ -115,32 +135,46 @@ CONTAINER_KEYS = Table(
         Key("security.syscalls.blacklist_compat", boolean, "false", extension="container_syscall_filtering"),
         Key("security.syscalls.blacklist_default", boolean, "true", extension="container_syscall_filtering"),
         Key("security.syscalls.whitelist", extension="container_syscall_filtering"),
-        Key("snapshots.expiry", check_expiry, live=True, extension="snapshot_expiry", doc="Such as `1d 12H`"),
+        Key(
+            "snapshots.expiry",
+            check_expiry,
+            live=True,
+            extension="snapshot_expiry",
+            doc="How long snapshots are kept, such as `1d 12H`",
+        ),
         Key("snapshots.pattern", check_pattern, DEFAULT_PATTERN, live=True, extension="snapshot_scheduling"),
-        Key("snapshots.schedule", check_schedule, live=True, extension="snapshot_scheduling", doc="Cron or aliases"),
+        Key(
+            "snapshots.schedule",
+            check_schedule,
+            live=True,
+            extension="snapshot_scheduling",
+            doc="Cron expression or schedule aliases",
+        ),
         Key("snapshots.schedule.stopped", boolean, "false", live=True, extension="snapshot_scheduling"),
         Key("user.*", live=True, doc="Free text, readable inside through /dev/lxd"),
-        Key("volatile.apply_quota", size, doc="A root disk size that waits for the next start"),
+        Key("volatile.apply_quota", size, doc="Root disk size to apply at the next start"),
         Key("volatile.apply_template", doc="The template trigger of the next start"),
         Key("volatile.base_image", doc="Fingerprint of the image"),
         Key("volatile.cloud-init.instance-id", doc="cloud-init runs its first-boot steps again when this changes"),
-        Key("volatile.idmap.base", doc="First id of the map that the next start uses"),
-        Key("volatile.idmap.next", doc="The map that the next start uses, as JSON"),
-        Key("volatile.last_state.idmap", doc="The map that the root file system is shifted by, as JSON"),
-        Key("volatile.last_state.power", doc="The state when the daemon last knew"),
+        Key("volatile.idmap.base", doc="First host ID of the ID map for the next start"),
+        Key("volatile.idmap.next", doc="ID map for the next start, as JSON"),
+        Key("volatile.last_state.idmap", doc="ID map by which the root file system is shifted on disk, as JSON"),
+        Key("volatile.last_state.power", doc="Last known power state of the container"),
         Key("volatile.*.host_name", anything),
         Key("volatile.*.hwaddr", anything),
         Key("volatile.*.name", anything),
         *(Key(name, live=True, doc="For virtual machines only") for name in _VM_ONLY),
     ],
 )
-"""Every key that a container takes; a profile takes them all but `volatile.*` and `image.*`."""
+"""All configuration keys of a container. A profile accepts the same keys, except `volatile.*` and `image.*`."""
 
 
 def validate_config(config: Mapping[str, str], profile: bool = False) -> None:
-    """Checks each key of a local or expanded configuration, then the rules that bind several keys.
+    """Validate each key of a local or expanded configuration, and then the constraints between keys.
 
-    Raises InvalidKey with LXD's words (spec/config-keys.md 3, "Validation order")."""
+    Raises:
+        InvalidKey: Validation failed. Messages match LXD's.
+    """
     for name in sorted(config) if profile else ():
         for kind in ("volatile", "image"):
             if name.startswith(f"{kind}."):
@@ -172,7 +206,11 @@ def _check_allowance(value: str) -> None:
 
 
 def parse_allowance(value: str) -> tuple[int, int] | int:
-    """`50%` gives 50; `25ms/100ms` gives (25, 100) milliseconds of quota and period. InvalidKey else."""
+    """Parse `limits.cpu.allowance`: `50%` gives 50, and `25ms/100ms` gives (quota, period) in milliseconds.
+
+    Raises:
+        InvalidKey: The value has neither form.
+    """
     if match := _SHARE.fullmatch(value):
         return int(match[1])
     if match := _HARD.fullmatch(value):
@@ -191,7 +229,7 @@ def _is_kernel_limit(value: str) -> bool:
 
 
 def _check_kernel_limits(config: Mapping[str, str]) -> None:
-    """`soft:hard` or one for both; the words are those of LXD when liblxc refuses them."""
+    """Check that `limits.kernel.*` values are `soft:hard` or a single limit, with LXD's message for liblxc errors."""
     for key, value in config.items():
         if key.startswith("limits.kernel.") and value and not _is_kernel_limit(value):
             raise InvalidKey(f"Failed to set LXC config: lxc.prlimit.{key.removeprefix('limits.kernel.')}={value}")
@@ -203,7 +241,8 @@ _REFUSED_RAW = {
     "lxc.syslog": "Setting lxc.log.syslog is not allowed",
     "lxc.log.syslog": "Setting lxc.log.syslog is not allowed",
     "lxc.ephemeral": "Setting lxc.ephemeral is not allowed",
-    "lxc.cgroup.dir.container": "Setting lxc.cgroup.dir.container is not allowed",  # It is found by our name for it.
+    # The daemon finds the cgroup by name.
+    "lxc.cgroup.dir.container": "Setting lxc.cgroup.dir.container is not allowed",
 }
 _LIMITS_WORDS = (
     'Process limits should be set via "limits.kernel.[limit name]" and not directly via "lxc.prlimit.[limit name]"'
@@ -211,7 +250,7 @@ _LIMITS_WORDS = (
 
 
 def _raw_lxc_keys(text: str) -> Iterator[str]:
-    """The keys of the lines, in lower case. InvalidKey for a line without one."""
+    """Yield the lowercased key of each `raw.lxc` line, raising InvalidKey for a line without one."""
     for line in text.splitlines():
         if not line.strip() or line.lstrip().startswith("#"):
             continue
@@ -231,7 +270,7 @@ def _check_raw_lxc(text: str) -> None:
 
 
 def _check_unprivileged(config: Mapping[str, str]) -> None:
-    """What would give a container the host's root user is refused."""
+    """Reject configuration that would give a container the host's root user."""
     only = "LXD was configured to only allow unprivileged containers"
     if is_true(config.get("security.privileged")):
         raise InvalidKey(only)

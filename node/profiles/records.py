@@ -1,10 +1,10 @@
-"""What is replicated of a profile. Its pools and networks are named in its devices, as clients write them."""
+"""Database records of profiles. Devices refer to pools and networks by name, as clients write them."""
 
 from lxdnode.node.store.documents import Record, Table
 
 
 class Profile(Record, frozen=True):
-    """`(profiles, "", ID)`."""
+    """Database record of a profile, keyed by profile ID."""
 
     name: str
     description: str = ""

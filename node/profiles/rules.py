@@ -1,4 +1,4 @@
-"""What may be written about profiles (spec/rest.md 8, spec/config-keys.md 5)."""
+"""Validation, queries and transaction functions for profile records."""
 
 import uuid
 from collections.abc import Mapping
@@ -18,7 +18,7 @@ Devices = Mapping[str, Mapping[str, str]]
 
 
 def check_name(name: str) -> None:
-    """Any text but an empty one, one with a slash, and the names of folders."""
+    """Raise Invalid if a profile name is empty, is "." or "..", or contains a slash or a control character."""
     if not name:
         raise Invalid("No name provided")
     if "/" in name:
@@ -31,7 +31,7 @@ def check_content(profile: Profile, previous: Profile) -> None:
     """Validate a profile's keys, values and devices. Unsupported keys that `previous` had may stay.
 
     Raises:
-        ValueError: With LXD's message.
+        ValueError: Validation failed. Messages match LXD's.
     """
     changed = {key: value for key, value in profile.config.items() if previous.config.get(key) != value}
     validate_config(CONTAINER_KEYS.known(profile.config) | changed, profile=True)
@@ -39,7 +39,7 @@ def check_content(profile: Profile, previous: Profile) -> None:
 
 
 def create(draft: Draft, profile: Profile) -> str:
-    """Makes a profile; returns its id."""
+    """Create a profile and return its ID."""
     check_name(profile.name)
     profile = _with(profile, profile.config, profile.devices)
     try:
@@ -55,7 +55,10 @@ def create(draft: Draft, profile: Profile) -> str:
 
 
 def replace(draft: Draft, name: str, description: str, config: Mapping[str, str], devices: Devices) -> str:
-    """Puts new content into a profile; returns its id. Wrong content is LXD's 500, not its 400."""
+    """Replace a profile's description, configuration and devices, and return its ID.
+
+    As in LXD, invalid content results in status 500 rather than 400.
+    """
     id, profile = draft.named(PROFILES, name)
     changed = _with(msgspec.structs.replace(profile, description=description), config, devices)
     try:
@@ -69,9 +72,10 @@ def replace(draft: Draft, name: str, description: str, config: Mapping[str, str]
 
 
 def _check_root_disks(draft: Draft, id: str) -> None:
-    """Whether every container that has its root disk from a profile still has it on its pool, with the change of that
-    profile in the draft (spec/config-keys.md 5). NodeError with LXD's words. A container with a root disk of its own
-    does not rely on profiles: what is wrong with it is told when the change is saved."""
+    """Raise NodeError if a profile change would remove an inherited root disk or move it to another pool.
+
+    Containers with a local root disk are skipped. Their errors are reported after the change is saved.
+    """
     for user, container in containers_with(draft, id):
         if any(is_root(device) for device in container.devices.values()):
             continue
@@ -84,7 +88,7 @@ def _check_root_disks(draft: Draft, id: str) -> None:
 
 
 def containers_with(view: View, id: str) -> list[tuple[str, Container]]:
-    """(id, record) of the containers that have a profile, by name."""
+    """Return (ID, record) for each container that uses a profile, sorted by name."""
     users = (user.partition(":") for user in view.users(PROFILES.reference(id)))
     found = [(id, view.get(CONTAINERS, id)) for kind, _, id in users if kind == "container"]
     there = [(id, container) for id, container in found if container is not None]
@@ -97,7 +101,7 @@ def _with(profile: Profile, config: Mapping[str, str], devices: Devices) -> Prof
 
 
 def rename(draft: Draft, name: str, new: str) -> None:
-    """Gives a profile another name."""
+    """Rename a profile."""
     if name == DEFAULT:
         raise Forbidden("The 'default' profile cannot be renamed")
     check_name(new)
@@ -110,7 +114,7 @@ def rename(draft: Draft, name: str, new: str) -> None:
 
 
 def remove(draft: Draft, name: str) -> None:
-    """Deletes a profile that nobody uses."""
+    """Delete a profile that is not in use."""
     if name == DEFAULT:
         raise Forbidden("The 'default' profile cannot be deleted")
     id, _profile = draft.named(PROFILES, name)

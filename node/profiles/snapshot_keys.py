@@ -24,9 +24,11 @@ _ALIASES = {
     "@annually": "{minute} {hour} 1 1 *",
     "@yearly": "{minute} {hour} 1 1 *",
 }
-"""As in LXD, each container has its own fixed minute and hour, so that a host does not take all snapshots at once."""
+"""Cron expressions for the schedule aliases. As in LXD, each container has its own fixed minute and hour to spread the
+load.
+"""
 _MAX_LENGTH = 500
-"""Of either value. Both are parsed in the event loop, and can come from an untrusted backup."""
+"""Maximum length of a schedule or pattern. Both are parsed in the event loop and can come from an untrusted backup."""
 _RENDER_SECONDS = 1.0
 _CHECK_SECONDS = 0.1
 """CPU time for the trial rendering of a pattern, which runs in the event loop."""
@@ -67,7 +69,7 @@ def has_startup(schedule: str) -> bool:
 
 
 def most_per_hour(schedule: str) -> int:
-    """Return an upper bound for the snapshots that a schedule takes in one hour. 0 if it is invalid."""
+    """Return an upper bound on the number of snapshots that a schedule takes per hour, or 0 if it is invalid."""
     try:
         check_schedule(schedule)
     except ValueError:
@@ -116,9 +118,9 @@ def check_pattern(pattern: str) -> None:
 
 
 def snapshot_name(pattern: str, created_at: datetime, existing: Collection[str]) -> str:
-    """Return the name of a new snapshot. Can take a second, so call it in a worker thread.
+    """Return the name of a new snapshot from a pattern. This can take a second, so call it in a worker thread.
 
-    `%d` becomes one more than the highest number in use. A name without it gets `-%d` appended if it is taken.
+    `%d` becomes one more than the highest number in use. A name without `%d` gets `-%d` appended if it is taken.
 
     Raises:
         ValueError: The pattern cannot be rendered.

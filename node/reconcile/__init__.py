@@ -1,1 +1,1 @@
-"""Reconcilers: they make this host match the documents, and are run again until it does."""
+"""Reconcilers, which bring this host in line with the cluster database and retry until they succeed."""

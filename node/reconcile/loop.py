@@ -1,7 +1,7 @@
-"""The loop of the reconcilers: which objects may no longer match, and when to try each again.
+"""Work queue that runs reconcilers when records change, and retries failures with exponential backoff.
 
-Owns the queue, the backoff and the words about a failure; refuses to know any kind of object. Level-triggered: a
-reconciler reads the whole document, so that changes that come together cost one run."""
+It is level-triggered: a reconciler reads the whole record, so several changes in a row need only one run.
+"""
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -19,8 +19,13 @@ _FIRST_DELAY, _LAST_DELAY = 0.5, 60.0
 
 @dataclass(frozen=True)
 class Reconciler:
-    """Makes one kind of object match: `table` is the documents that trigger it, `ids` lists those that exist (after a
-    start or a Reset), `reconcile` acts on one by id and raises when the host does not match afterwards."""
+    """Reconciler for one type of object.
+
+    Attributes:
+        table: Database table whose changes trigger it.
+        ids: Lists all existing objects, for a full pass at startup or after missed changes.
+        reconcile: Reconciles one object by ID, and raises if the host still does not match.
+    """
 
     table: str
     ids: Callable[[], Iterable[str]]
@@ -28,13 +33,13 @@ class Reconciler:
 
 
 class Loop:
-    """Runs reconcilers one object at a time per kind, so that two runs on one object never meet."""
+    """Runs reconcilers. Each handles one object at a time, so an object is never reconciled concurrently."""
 
     def __init__(self, reconcilers: Sequence[Reconciler]) -> None:
         self._reconcilers = reconcilers
 
     async def run(self, log: Log) -> None:
-        """Follows the log until cancelled."""
+        """Watch the database and run the reconcilers, until cancelled."""
         async with trio.open_nursery() as nursery:
             for reconciler in self._reconcilers:
                 nursery.start_soon(_Queue(reconciler).run, log)
@@ -69,14 +74,16 @@ class _Queue:
             try:
                 await self._kind.reconcile(id)
             except Exception as error:
-                # Any failure of one object is retried; it must not end the reconciling of the others.
+                # Retry on any error: one object must not stop the others from being reconciled.
                 delay = min(self._delays.get(id, _FIRST_DELAY) * 2, _LAST_DELAY)
-                logger.warning("not as wanted yet", table=self._kind.table, id=id, error=str(error), retry_in=delay)
+                logger.warning(
+                    "reconciliation failed; will retry", table=self._kind.table, id=id, error=str(error), retry_in=delay
+                )
                 self._delays[id] = delay
                 self._due.setdefault(id, trio.current_time() + delay)
 
     async def _next(self) -> str:
-        """Waits for the object that is due first and takes it out of the queue."""
+        """Wait until the next object is due for reconciliation, remove it from the queue and return its ID."""
         while True:
             if self._due:
                 id = min(self._due, key=self._due.__getitem__)

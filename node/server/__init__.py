@@ -1,1 +1,1 @@
-"""The server's own configuration and what GET /1.0 says about it."""
+"""Server-level services: configuration changes, listeners, certificates and the data for GET /1.0."""

@@ -1,6 +1,4 @@
-"""The server's configuration, changed: the listener moves first, then the documents.
-
-Owns that order; the rules are in `settings/rules.py`."""
+"""Apply server configuration changes, rebinding the listener before the change is committed."""
 
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -29,7 +27,7 @@ from lxdnode.node.store.documents import Draft, View
 
 
 class Configuration:
-    """The keys of this member and of its cluster."""
+    """Applies changes to the cluster-wide and member-specific server configuration."""
 
     def __init__(self, node: Node, listener: Listener) -> None:
         self._node = node
@@ -44,9 +42,15 @@ class Configuration:
         transaction: str | None = None,
         check: Callable[[View], None] = lambda _view: None,
     ) -> None:
-        """Changes all of the configuration (`replace`), or the given keys, and acts on it. An address that cannot be
-        bound, or that no member could reach, changes nothing. `transaction`: as of `Store.transact`. `check` gets
-        the documents that the change is based on, and may refuse it."""
+        """Validate, apply and commit a server configuration change.
+
+        Nothing is changed if a new address cannot be bound or would be unreachable for other members.
+
+        Args:
+            replace: Replace the whole configuration instead of only the given keys.
+            transaction: Client-supplied transaction ID that makes the request idempotent.
+            check: Called inside the transaction, and may raise to reject the change.
+        """
         password = values.get(PASSWORD)
         hashed = (
             await trio.to_thread.run_sync(hash_password, password) if isinstance(password, str) and password else ""
@@ -62,7 +66,7 @@ class Configuration:
 
     @asynccontextmanager
     async def _listening(self, stored: Mapping[str, str], replace: bool) -> AsyncIterator[None]:
-        """Listens where a changed configuration wants it; where it was before, when the block fails."""
+        """Rebind the listener to the new configuration's addresses, and revert that if the block fails."""
         before = self._node.settings.all()
         after = stored if replace else {**before, **stored}
         moves = rules.listened(before) != rules.listened(after)
@@ -88,8 +92,14 @@ class Configuration:
             move(draft, member, rules.advertised(effective(draft, member)))
 
     async def admit(self, password: str, *, is_trusted: bool) -> Callable[[View], None]:
-        """Forbidden unless a client is trusted or has the trust password. Returns a check for the rule that lets it in:
-        this member may not have heard yet that there is another password."""
+        """Authorize a client that is already trusted or knows the trust password.
+
+        Returns:
+            A check to run inside the transaction, because this member may not have seen a password change yet.
+
+        Raises:
+            Forbidden: The client is untrusted and the password is wrong or not set.
+        """
         if is_trusted:
             return lambda _view: None
         stored = self._node.settings.get(PASSWORD)
@@ -104,8 +114,14 @@ class Configuration:
 
 
 def _check_free(address: str, own: str) -> None:
-    """Invalid when the debug server could not listen there, which it does once the change is committed. `own`: the port
-    that it has now. Blocks."""
+    """Check that the debug server will be able to bind an address. This call blocks.
+
+    Args:
+        own: The port that the debug server currently uses.
+
+    Raises:
+        Invalid: The address cannot be bound.
+    """
     host, _colon, port = on_loopback(address).rpartition(":")
     family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
     try:
@@ -116,4 +132,4 @@ def _check_free(address: str, own: str) -> None:
     except OSError as error:
         raise Invalid(f"{DEBUG_ADDRESS}: cannot listen on {address}: {error.strerror}") from None
     except (ValueError, OverflowError):
-        raise Invalid(f"{DEBUG_ADDRESS}: '{port}' is no port") from None
+        raise Invalid(f"{DEBUG_ADDRESS}: '{port}' is not a valid port") from None

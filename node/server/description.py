@@ -1,6 +1,4 @@
-"""What GET /1.0 says of this server (spec/rest.md 2, "environment").
-
-Owns the facts that are gathered once at the start, and those that follow the documents; refuses the envelope."""
+"""Build the `environment` object of GET /1.0."""
 
 import ipaddress
 import os
@@ -21,7 +19,7 @@ from lxdnode.node.wire.keypair import KeyPair
 
 @dataclass
 class Facts:
-    """Facts of this host and of the programs that serve it."""
+    """Host and process information that is collected once at daemon startup."""
 
     kernel: str = field(default_factory=platform.system)
     kernel_version: str = field(default_factory=platform.release)
@@ -40,9 +38,15 @@ def environment(
     liblxc: str,
     excluded: str,
 ) -> dict[str, Any]:
-    """The `environment` of GET /1.0. `address` is core.https_address, `shown` the certificate that the TLS listener
-    shows, `storage` (driver, version) of each storage driver in use, `liblxc` its version,
-    `excluded` why its cluster goes on without this server, if it does."""
+    """Return the `environment` object of GET /1.0.
+
+    Args:
+        shown: Key pair that the TLS listener presents.
+        address: Value of core.https_address.
+        storage: (driver, version) of each storage driver in use.
+        liblxc: Version of liblxc.
+        excluded: Why this server was excluded from its cluster, or "".
+    """
     drivers = sorted(set(storage))
     clustered = is_clustered(view)
     return {
@@ -68,7 +72,7 @@ def environment(
 
 
 def addresses_of(address: str) -> list[str]:
-    """host:port for each address that clients reach; a wildcard stands for all global ones (spec/security.md 1)."""
+    """Expand a listen address into host:port strings for clients. A wildcard expands to all global addresses."""
     if not address:
         return []
     host, _colon, port = address.rpartition(":")
@@ -84,7 +88,7 @@ def _joined(address: ipaddress.IPv4Address | ipaddress.IPv6Address, port: str) -
 
 
 def global_addresses() -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
-    """The unicast addresses of this host that others can use: no loopback, no link-local ones."""
+    """Return this host's unicast IP addresses, excluding loopback and link-local ones."""
     found = []
     for entries in psutil.net_if_addrs().values():
         for entry in entries:

@@ -1,7 +1,4 @@
-"""Where this member is reached, and which certificates it shows there.
-
-Owns bringing the listener in line with the documents, and the steps to another certificate; refuses to change
-addresses (`configuration.py` does, and moves the listener first)."""
+"""Keep the TLS listener's addresses and certificates in sync with the database, and rotate certificates."""
 
 from collections.abc import Collection
 from contextlib import suppress
@@ -30,44 +27,48 @@ logger = structlog.get_logger(__name__)
 
 DAY = 24 * 3600.0
 _AGAIN = 60.0
-"""Seconds until a member whose key was not replaced tries again: that others have come back makes no event."""
+"""Seconds before retrying a failed key rotation. No event signals that offline members are back."""
 _ANSWER_LIMIT = 5.0
-"""Seconds that a member has to say that it knows the key which comes."""
+"""Seconds for a member to confirm that it has stored a new key."""
 _SHARED = "shared-keys"
 
 
 class _Shared(msgspec.Struct):
-    """The key whose fingerprint the note is called by has been this member's own and the cluster's."""
+    """Local marker, named by fingerprint, for a key that was both this member's own key and the cluster key."""
 
 
 class Listener(Protocol):
-    """What the node needs of the network listener (`api/tls_listener.py`)."""
+    """Interface of the TLS network listener."""
 
     @property
     def addresses(self) -> Collection[str]:
-        """What is listened on."""
+        """Addresses that the listener is bound to."""
 
     async def listen(self, addresses: Collection[str]) -> None:
-        """Listens on these and on no other. NodeError when one cannot be bound; those before are kept then."""
+        """Listen on exactly the given addresses.
+
+        Raises:
+            NodeError: An address cannot be bound. The previous addresses stay in use.
+        """
 
     def show(self, pair: KeyPair, own: KeyPair) -> None:
-        """Shows `pair` from the next connection on, and `own` to members that ask for this member's own key."""
+        """Present `pair` on new connections, and `own` to members that request this member's own certificate."""
 
 
 class Endpoints:
-    """The endpoints of one member."""
+    """Manages this member's listen addresses and TLS certificates."""
 
     def __init__(self, node: Node, listener: Listener) -> None:
         self._node = node
         self._listener = listener
 
     def show(self, pair: KeyPair) -> None:
-        """Shows another certificate to those who connect from now on."""
+        """Switch the server certificate for new connections."""
         self._node.shown = pair
         self._listener.show(pair, self._node.own)
 
     def reconcilers(self) -> list[Reconciler]:
-        """What `node/reconcile/loop.py` runs."""
+        """Return the reconcilers for the listen addresses and the cluster certificate."""
         return [
             Reconciler(SETTINGS.name, lambda: ADDRESS_KEYS, self.reconcile_address),
             Reconciler(CLUSTERS.name, lambda: [CLUSTERS.name], self.reconcile_certificate),
@@ -76,15 +77,17 @@ class Endpoints:
     # Addresses
 
     async def start(self) -> None:
-        """Listens for the first time; what cannot be bound yet is tried again by the loop."""
+        """Start the TLS listener. Addresses that cannot be bound yet are retried by the reconciler."""
         try:
             await self._listen()
         except NodeError as error:
-            logger.error("the API is not served over TLS", error=str(error))
+            logger.error("failed to start the HTTPS listener", error=str(error))
 
     async def reconcile_address(self, key: str) -> None:
-        """Listens where the settings say, when the changed one is an address. A server that is joining has its settings
-        in the new store only when it has joined."""
+        """Rebind the listener if the changed setting `key` is an address.
+
+        Skipped while this server is joining, because its settings are not in the new database yet.
+        """
         found = rules.find_member(self._node.store.view(), self._node.member)
         if key not in ADDRESS_KEYS or found is None or found.phase == "joining":
             return
@@ -92,8 +95,11 @@ class Endpoints:
             await self._listen()
 
     async def _listen(self) -> None:
-        """Listens wherever it can. NodeError for the last address that cannot be bound: one may not be there yet when a
-        host has just started, and must not keep the others closed."""
+        """Bind as many of the configured addresses as possible, since some may not exist yet just after boot.
+
+        Raises:
+            NodeError: An address could not be bound. The last failure is reported.
+        """
         listener, wanted = self._listener, listened(self._node.settings.all())
         failed: NodeError | None = None
         for address in wanted:
@@ -109,7 +115,7 @@ class Endpoints:
     # Certificates
 
     async def reconcile_certificate(self, _id: str) -> None:
-        """Shows the pair that the documents have for all servers of the cluster."""
+        """Save and present the cluster key pair from the database if it has changed."""
         node = self._node
         pair = rules.shown_pair(node.store.view())
         if pair is None:
@@ -120,8 +126,7 @@ class Endpoints:
             self.show(pair)
 
     async def replace_shared(self, pair: KeyPair, author: str, request: str) -> None:
-        """Has all servers of the cluster show another pair: this one at once, the others as they apply it, who is away
-        when it returns."""
+        """Replace the cluster certificate. This member switches at once, and the others when they apply the change."""
 
         def rule(draft: Draft) -> None:
             rules.check_no_members_key(draft, pair)
@@ -132,9 +137,14 @@ class Endpoints:
         await self.reconcile_certificate(CLUSTERS.name)
 
     async def replace_own(self, pair: KeyPair, author: str, request: str) -> None:
-        """Takes another key as this member's own. Whoever has not learned of it could not talk to this member any more,
-        so Unavailable when a member is away; both keys are good until the new one is in place, here and in its
-        document, and a daemon that dies in between records at its start the one that it has."""
+        """Rotate this member's own key pair.
+
+        All members must learn the new key first, or they could no longer connect. Both keys stay valid until the new
+        one is on disk and in the member record. After a crash, the daemon records whichever key is on disk.
+
+        Raises:
+            Unavailable: A member is offline or too old.
+        """
         node = self._node
         async with node.locks.hold("certificate", request):
             self._check_all_there(node.store.view())
@@ -144,18 +154,23 @@ class Endpoints:
                 await self._await_others()
                 keypair.stage(node.directory, "server", pair)
             except Exception:
-                await self._announce(None, author, request)  # who has that key must not be taken for this member
+                await self._announce(None, author, request)  # The unused key must not authenticate as this member.
                 raise
             keypair.commit(node.directory, "server")
             self._use(pair)
-            node.log.await_new_links()  # Those that there are end with the old key.
+            node.log.await_new_links()  # Existing connections break when the old key is revoked.
             await node.store.transact(
                 lambda draft: rules.take_key(draft, node.member, pair), author=author, request=request
             )
 
     def _finish_own(self) -> None:
-        """Puts a key in place that is half there, or raises OSError. The next start would take it, so no other one may
-        be announced instead of it."""
+        """Complete an interrupted key rotation before a new one starts.
+
+        The next daemon start would activate the half-installed key, so its announcement must not be overwritten.
+
+        Raises:
+            OSError: The key files cannot be written.
+        """
         node = self._node
         found = rules.find_member(node.store.view(), node.member)
         if found is None or not found.next_fingerprint:
@@ -169,38 +184,42 @@ class Endpoints:
         self.show(node.shown if rules.is_clustered(node.store.view()) else own)
 
     async def keep_key_apart(self, own: Log) -> None:
-        """Takes another key when this member's own is or was the cluster's, as that of a first member was in older
-        versions. All members have the cluster's key, and who was removed still has it: with it one could pose as this
-        member, also when the cluster shows another one by now."""
+        """Rotate this member's own key if it is or was also the cluster key, as on a first member of older versions.
+
+        Every current and removed member has that key and could impersonate this member, even after the cluster
+        certificate is replaced.
+        """
         node, shared = self._node, self._note_shared()
         while rules.is_clustered(node.store.view()) and shared & self._own_keys():
             before = self._numbers()
             try:
-                await self.replace_own(keypair.make(), f"member:{node.member}", "a key of its own")
+                await self.replace_own(keypair.make(), f"member:{node.member}", "rotate member key")
             except NodeError as error:
                 logger.warning("this member's own key is still the cluster's", why=str(error))
-                with trio.move_on_after(_AGAIN):  # Who was in the way may be removed.
+                with trio.move_on_after(_AGAIN):  # Retry early if the offline member is removed.
                     await own.until(partial(self._are_others, before))
-            except OSError as error:  # The key may be half in place, and must stay known: no other one is announced.
-                logger.warning("this member's own key is still the cluster's", why=f"{error}. Mend that, and restart")
+            except OSError as error:  # The key may be half installed and must stay announced, so do not retry.
+                logger.warning(
+                    "this member's own key is still the cluster's", why=f"{error}. Fix the problem and restart lxd-node"
+                )
                 return
 
     def _note_shared(self) -> set[str]:
-        """The fingerprints of this member that others have the key of."""
+        """Record and return the fingerprints of this member's keys that other members also hold."""
         node = self._node
         shared = set(node.notes.names(_SHARED))
         if rules.is_clustered(node.store.view()):
             pairs: list[KeyPair | None] = [node.shown]
-            with suppress(OSError):  # It writes, to finish a save that broke off.
+            with suppress(OSError):  # May write, to complete an interrupted save.
                 pairs.append(keypair.load(node.directory, "cluster"))
             if any(pair and keypair.have_one_key(pair.certificate, node.own.certificate) for pair in pairs):
                 shared.add(node.own.fingerprint)
-                with suppress(OSError):  # A full disk must not end the daemon.
+                with suppress(OSError):  # A full disk must not crash the daemon.
                     node.notes.put(_SHARED, node.own.fingerprint, _Shared())
         return shared
 
     def _own_keys(self) -> set[str]:
-        """The one in place, and the one that the others know: the last step between the two may have failed."""
+        """Return the fingerprints of the key in use and the key in the member record. A failed rotation can split them."""
         found = rules.find_member(self._node.store.view(), self._node.member)
         return {self._node.own.fingerprint, found.fingerprint if found else ""}
 
@@ -211,12 +230,19 @@ class Endpoints:
         return self._numbers() != before
 
     async def part_keys(self) -> None:
-        """Before a first joiner gets the cluster's key: the founding may have broken off while that was still this
-        member's own. NodeError when it stays so."""
+        """Ensure that this member's key differs from the cluster key before the first joining server receives the
+        latter.
+
+        They can still be the same if enabling clustering was interrupted.
+
+        Raises:
+            NodeError: The key could not be rotated.
+        """
         if self._is_alone_with_one_key():
-            async with self._node.locks.hold("cluster", "accept"):  # The founding may be at it, or another joiner.
+            # The cluster bootstrap or another join may be rotating it.
+            async with self._node.locks.hold("cluster", "accept"):
                 if self._is_alone_with_one_key():
-                    await self.replace_own(keypair.make(), f"member:{self._node.member}", "a key of its own")
+                    await self.replace_own(keypair.make(), f"member:{self._node.member}", "rotate member key")
 
     def _is_alone_with_one_key(self) -> bool:
         view = self._node.store.view()
@@ -227,7 +253,7 @@ class Endpoints:
         def rule(draft: Draft) -> None:
             if pair is not None:
                 rules.check_own_key(draft, self._node.member, pair.certificate)
-            # The key in place may be known only as the one to come, when the last step towards it has failed.
+            # If the last rotation failed at its final step, the key in use is still recorded only as the next key.
             rules.take_key(draft, self._node.member, self._node.own)
             rules.announce_key(draft, self._node.member, pair.fingerprint if pair else "")
 
@@ -238,16 +264,24 @@ class Endpoints:
         away = [member.name for member in rules.members(view) if member.number not in there]
         if away:
             raise Unavailable(
-                f"Nothing was changed: {', '.join(away)} must know the new key before it is used. "
-                "Start these members, or remove them"
+                f"Nothing was changed: {', '.join(away)} must know the new key before it is used. Start these "
+                "members, or remove them"
             )
         older = [member.name for member in rules.members(view) if not member.proves_itself]
         if older:
-            raise Unavailable(f"Nothing was changed: {', '.join(older)} must be upgraded first, and know one key alone")
+            raise Unavailable(
+                f"Nothing was changed: {', '.join(older)} must be upgraded first, because the installed version "
+                "does not support key rotation"
+            )
 
     async def _await_others(self) -> None:
-        """Returns when every other member has on its disk what was committed before: who starts without the new key
-        refuses the leader that could tell it. NodeError when one does not say so."""
+        """Wait until every other member has all committed changes on disk.
+
+        A member that restarted without the new key would reject the leader that could send it that key.
+
+        Raises:
+            NodeError: A member did not confirm.
+        """
         with ungrouped():
             async with trio.open_nursery() as nursery:
                 for other in rules.members(self._node.store.view()):
@@ -258,17 +292,20 @@ class Endpoints:
         try:
             with trio.fail_after(_ANSWER_LIMIT):
                 answer = await self._node.peers.request(other.number, "GET", "/internal/kept")
-                if answer.status == 404:  # An older version. It has applied it when it answers this.
+                # An older version. Any response to this request implies that it has applied the change.
+                if answer.status == 404:
                     answer = await self._node.peers.request(other.number, "GET", "/1.0/cluster")
                 answer.metadata()
         except trio.TooSlowError:
             raise Unavailable(
-                f"Nothing was changed: {other.name} does not answer. Start it anew, or remove it"
+                f"Nothing was changed: {other.name} is not responding. Restart it, or remove it"
             ) from None
 
     async def warn(self, _log: Log) -> None:
-        """Says in the log once a day which certificates have expired, or soon will: nothing stops for it here, but
-        clients may refuse them."""
+        """Log a daily warning for certificates that have expired or soon will.
+
+        The cluster keeps working with them, but clients may reject them.
+        """
         while True:
             for what, pair in (("the cluster's", self._node.shown), ("this member's own", self._node.own)):
                 if (state := keypair.validity(pair.certificate)) != keypair.VALID:

@@ -1,1 +1,1 @@
-"""The server's settings: which there are, their rules, and those in force."""
+"""Server configuration: keys, validation and effective values."""

@@ -1,6 +1,4 @@
-"""The server's configuration keys (spec/config-keys.md 2).
-
-Owns which keys exist, their words for a wrong value, and their scope; refuses to act on any."""
+"""Definitions, defaults and validation of the server configuration keys."""
 
 import base64
 import hashlib
@@ -29,7 +27,7 @@ def _integer(value: str) -> None:
 
 def _threshold(value: str) -> None:
     _integer(value)
-    # LXD's heartbeat interval is 4 s, and clients know this limit.
+    # LXD's heartbeat interval is 4 s, and clients expect this limit.
     if value and int(value) <= 4:
         raise ValueError("value must be greater than '4'")
 
@@ -55,12 +53,12 @@ def _seconds(value: str) -> None:
 def _server(value: str) -> None:
     parts = urlsplit(value)
     if value and (parts.scheme not in ("http", "https") or not parts.hostname):
-        raise ValueError("it must be a URL such as https://server.example.com")
+        raise ValueError("value must be a URL such as https://server.example.com")
 
 
 def _maas_key(value: str) -> None:
     if value and len(value.split(":")) != 3:
-        raise ValueError("it must have three parts with colons between, as MAAS shows it")
+        raise ValueError("value must have three parts separated by colons, as shown by MAAS")
 
 
 def _identity_key(value: str) -> None:
@@ -107,39 +105,39 @@ SERVER_KEYS = Table(
         Key(
             "backups.compression_algorithm",
             _compressor,
-            # Measured on 30 MB of programs: the default level of xz took 14 s and 200 MB of memory, this one 1.2 s and
-            # 29 MB for 19 % more bytes. Clients of the level expect xz.
+            # On 30 MB of executables, xz's default level took 14 s and 200 MB of memory. This level takes 1.2 s and 29
+            # MB for 19% more output. LXD 3.x clients expect xz.
             "xz -T2 -1",
             live=True,
             extension="backup_compression",
-            doc="Program that compresses backups, with options, or none",
+            doc="Compression program for backups, with its options, or none",
         ),
         Key(
             "backups.trusted",
             _boolean,
             "false",
             live=True,
-            doc="Import backups also when their containers get rights on the host (raw.*, privileged, its devices)",
+            doc="Allow importing backups whose containers have host privileges (raw.*, privileged mode, host devices)",
         ),
         Key(
             "candid.api.key",
             _identity_key,
             live=True,
             extension="candid_config_key",
-            doc="Public key of the identity server, which is asked for it otherwise; http:// needs it",
+            doc="Public key of the Candid server. Fetched from that server if unset; required for http:// URLs",
         ),
         Key(
             "candid.api.url",
             _server,
             live=True,
             extension="candid_authentication",
-            doc="Identity server by which clients may log in",
+            doc="URL of the Candid identity server that clients may log in with",
         ),
         Key(
             "candid.domains",
             live=True,
             extension="candid_config",
-            doc="Domains whose users may log in, with commas between; all when there is none",
+            doc="Comma-separated list of domains whose users may log in; empty allows all domains",
         ),
         Key(
             "candid.expiry",
@@ -147,7 +145,7 @@ SERVER_KEYS = Table(
             "3600",
             live=True,
             extension="candid_config",
-            doc="Seconds after which a login ends",
+            doc="Seconds after which a login expires",
         ),
         Key("cluster.history_days", _days, "30", live=True, doc="Days for which changes are kept in the history"),
         Key(
@@ -155,15 +153,15 @@ SERVER_KEYS = Table(
             _own_address,
             live=True,
             member=True,
-            doc="host[:port] for the other members, if not the API's",
+            doc="host[:port] for cluster traffic, if different from core.https_address",
         ),
-        Key("cluster.max_voters", _voters, "3", live=True, doc="Most members that vote"),
+        Key("cluster.max_voters", _voters, "3", live=True, doc="Maximum number of Raft voters in the cluster"),
         Key(
             "cluster.move_cache_expiry",
             _integer,
             "24",
             live=True,
-            doc="Hours for which members keep what a container on btrfs had when it moved; 0 keeps nothing",
+            doc="Hours to keep a moved btrfs container's data on its old member for incremental moves; 0 disables this",
         ),
         Key("cluster.offline_threshold", _threshold, "20", live=True, extension="clustering"),
         Key(
@@ -171,9 +169,9 @@ SERVER_KEYS = Table(
             live=True,
             member=True,
             extension="pprof_http",
-            doc="host[:port] of the debug server, which asks nobody who they are; without a host it is 127.0.0.1",
+            doc="host[:port] of the debug server, which has no authentication; the host defaults to 127.0.0.1",
         ),
-        Key("core.https_address", live=True, member=True, doc="host[:port] of the API over TLS"),
+        Key("core.https_address", live=True, member=True, doc="host[:port] on which the HTTPS API listens"),
         Key("core.https_allowed_credentials", _boolean, "false", live=True, extension="https_allowed_credentials"),
         Key("core.https_allowed_headers", live=True),
         Key("core.https_allowed_methods", live=True),
@@ -183,24 +181,42 @@ SERVER_KEYS = Table(
             _server,
             live=True,
             extension="macaroon_authentication",
-            doc="Older name of candid.api.url, which counts when both are set",
+            doc="Old name of candid.api.url; ignored if candid.api.url is set",
         ),
         Key("core.proxy_http", live=True),
         Key("core.proxy_https", live=True),
         Key("core.proxy_ignore_hosts", live=True),
-        Key("core.trust_password", live=True, doc="Shared secret with which a client adds its certificate"),
+        Key("core.trust_password", live=True, doc="Password that lets a client add its certificate to the trust store"),
         Key("images.auto_update_cached", _boolean, "true", live=True),
-        Key("images.auto_update_interval", _integer, "6", live=True, doc="Hours; 0 is never"),
+        Key(
+            "images.auto_update_interval",
+            _integer,
+            "6",
+            live=True,
+            doc="Hours between checks for image updates; 0 disables them",
+        ),
         Key("images.compression_algorithm", _compressor, "gzip", live=True, extension="image_compression_algorithm"),
-        Key("images.remote_cache_expiry", _integer, "10", live=True, doc="Days; 0 is never"),
-        Key("maas.api.key", _maas_key, live=True, extension="maas_network", doc="Key of a user of MAAS"),
-        Key("maas.api.url", _server, live=True, extension="maas_network", doc="MAAS, such as http://HOST:5240/MAAS"),
+        Key(
+            "images.remote_cache_expiry",
+            _integer,
+            "10",
+            live=True,
+            doc="Days after which an unused cached image is deleted; 0 keeps it forever",
+        ),
+        Key("maas.api.key", _maas_key, live=True, extension="maas_network", doc="API key of a MAAS user"),
+        Key(
+            "maas.api.url",
+            _server,
+            live=True,
+            extension="maas_network",
+            doc="URL of the MAAS server, such as http://HOST:5240/MAAS",
+        ),
         Key(
             "maas.machine",
             live=True,
             member=True,
             extension="maas_network",
-            doc="Name that MAAS has for this member, if not the host's",
+            doc="Name of this member in MAAS, if different from the host name",
         ),
         *(Key(f"storage.{name}", _retired(default), default) for name, default in _RETIRED.items()),
     ],
@@ -209,11 +225,11 @@ BOOLEAN_KEYS = frozenset({"backups.trusted", "core.https_allowed_credentials", "
 ADDRESS_KEYS = frozenset({"cluster.https_address", "core.debug_address", "core.https_address"})
 PASSWORD = "core.trust_password"
 LOGIN_SECRET = "candid.secret"
-"""What signs the logins of clients: a document beside the settings, which no client sees."""
+"""Name of the key that signs Candid logins. It is stored with the settings but never shown to clients."""
 BACKUP_SIGNING_KEY = "backups.signing_key"
 """The key that signs exported backups. It is stored like `LOGIN_SECRET`."""
 SECRETS = frozenset({PASSWORD, LOGIN_SECRET, BACKUP_SIGNING_KEY, "maas.api.key"})
-"""What the history never shows, not even as a hash."""
+"""Settings that are never shown in the history, not even as a hash."""
 ADDRESS = "core.https_address"
 DEBUG_ADDRESS = "core.debug_address"
 ORIGIN = "core.https_allowed_origin"
@@ -223,19 +239,19 @@ _SCRYPT = {"n": 1 << 14, "r": 8, "p": 1, "dklen": 64, "maxmem": 64 << 20}
 
 
 def hash_password(password: str) -> str:
-    """Hex of 32 random bytes and scrypt of the password with them (spec/security.md 4, "Trust password")."""
+    """Hash the trust password with scrypt, and return a 32-byte random salt followed by the hash, in hex."""
     salt = secrets.token_bytes(32)
     return (salt + hashlib.scrypt(password.encode(), salt=salt, **_SCRYPT)).hex()
 
 
 def matches_password(stored: str, password: str) -> bool:
-    """Whether a password is the one whose hash is stored. Slow by design (some 40 ms): call it in a thread."""
+    """Return whether a password matches a stored hash. Deliberately slow (about 40 ms), so call it in a thread."""
     raw = bytes.fromhex(stored)
     return hmac.compare_digest(raw[32:], hashlib.scrypt(password.encode(), salt=raw[:32], **_SCRYPT))
 
 
 def with_port(address: str, default: int = 8443) -> str:
-    """`host[:port]` with a port; a bare IPv6 address gets its brackets (spec/security.md 1). "" stays ""."""
+    """Normalize `host[:port]` by adding the default port and bracketing a bare IPv6 address. "" is unchanged."""
     if not address:
         return ""
     if address.startswith("["):
@@ -247,17 +263,17 @@ def with_port(address: str, default: int = 8443) -> str:
 
 
 def on_loopback(address: str) -> str:
-    """host:port of the debug server, which is for this host alone unless a host is given."""
+    """Return the debug server's host:port, using 127.0.0.1 if the address has no host."""
     return f"127.0.0.1{address}" if address.startswith(":") else address
 
 
 def is_wildcard(address: str) -> bool:
-    """Whether host:port stands for all addresses of the host."""
+    """Return whether a host:port address binds to all addresses of the host."""
     return address.rpartition(":")[0] in ("", "0.0.0.0", "[::]")
 
 
 def covers(listening: str, address: str) -> bool:
-    """Whether who listens on the first host:port is reached at the second one as well."""
+    """Return whether a listener bound to `listening` also accepts connections to `address` (both host:port)."""
     if not is_wildcard(listening):
         return listening == address
     host, _colon, port = address.rpartition(":")
@@ -265,14 +281,14 @@ def covers(listening: str, address: str) -> bool:
 
 
 def normalise(name: str, value: str) -> str:
-    """What is stored for a value: booleans as true and false, addresses with a port."""
+    """Normalize a configuration value for storage: booleans become true or false, and addresses get a port."""
     if name in BOOLEAN_KEYS:
         return "true" if is_true(value) else "false"
     return with_port(value) if name in ADDRESS_KEYS else value
 
 
 def render(config: Mapping[str, str]) -> dict[str, str | bool]:
-    """The configuration as GET /1.0 shows it: no defaults, and the password as `true`."""
+    """Render the server configuration for GET /1.0, omitting defaults and showing the password as `true`."""
     shown: dict[str, str | bool] = {}
     for name in sorted(config):
         key = SERVER_KEYS.find(name)

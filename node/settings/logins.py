@@ -1,6 +1,4 @@
-"""The settings of logins by an identity server: what fits together, and the secret that signs the logins.
-
-Refuses to know what a login looks like (`node/members/trust.py`)."""
+"""Validate the Candid settings and manage the root key that signs login macaroons."""
 
 import secrets
 from collections.abc import Callable, Collection, Mapping
@@ -16,18 +14,18 @@ _NEAR = ("localhost", "127.0.0.1", "::1")
 
 
 def identity_server(setting: Callable[[str], str | None]) -> str:
-    """The URL of the identity server, "" for none. `setting` gives the value of a key."""
+    """Return the URL of the Candid identity server, or "". `setting` looks up a server configuration key."""
     return setting("candid.api.url") or setting("core.macaroon.endpoint") or ""
 
 
 def secret(view: View) -> tuple[str, int]:
-    """(what signs logins, its revision); ("", 0) when nobody has asked for one yet."""
+    """Return the key that signs logins and its revision, or ("", 0) if none has been generated yet."""
     found = view.get(SETTINGS, LOGIN_SECRET, SECRET_GROUP)
     return (found.value if found else "", view.revision(SETTINGS, LOGIN_SECRET, SECRET_GROUP))
 
 
 def make_secret(draft: Draft) -> str:
-    """The secret, made when there is none."""
+    """Return the key that signs logins, generating it if there is none."""
     value, _revision = secret(draft)
     if not value:
         value = secrets.token_hex(32)
@@ -36,19 +34,23 @@ def make_secret(draft: Draft) -> str:
 
 
 def end_if_changed(draft: Draft, changed: Collection[str], config: Mapping[str, str]) -> None:
-    """Ends all logins when their settings have changed. Invalid for settings that let others log in."""
+    """Revoke all Candid logins if any Candid setting has changed.
+
+    Raises:
+        Invalid: A remote identity server would be used over plain HTTP without a configured public key.
+    """
     if not KEYS.intersection(changed):
         return
     server = urlsplit(identity_server(config.get))
     if server.scheme == "http" and server.hostname not in _NEAR and not config.get("candid.api.key"):
         raise Invalid(
-            f"Whoever is between this server and {server.geturl()} could log in as anybody: set candid.api.key to the "
-            "public key of the identity server first, or use https"
+            f"An attacker between this server and {server.geturl()} could log in as any user: set "
+            "candid.api.key to the public key of the identity server first, or use https"
         )
     end_all(draft)
 
 
 def end_all(draft: Draft) -> None:
-    """Ends all logins: who knows the secret can make some, under any name."""
+    """Revoke all Candid logins by deleting their signing key, with which any login could be forged."""
     if secret(draft)[0]:
         draft.delete(SETTINGS, LOGIN_SECRET, SECRET_GROUP)

@@ -1,10 +1,10 @@
-"""What is replicated of the server's configuration: a document per key, so that changes of two keys never conflict."""
+"""Database records of the server configuration. Each key has its own, so changes to different keys never conflict."""
 
 from lxdnode.node.store.documents import Record, Table
 
 
 class Setting(Record, frozen=True):
-    """`(settings, "cluster" or "member:NUMBER", KEY)`; a key at its default has no document."""
+    """Value of one server setting, at `(settings, "cluster" or "member:NUMBER", KEY)`. Defaults are not stored."""
 
     value: str
 
@@ -16,5 +16,5 @@ SECRET_GROUP = "secrets"
 
 
 def member_group(member: int) -> str:
-    """The group of the settings that one member has for itself."""
+    """Return the database group that holds a member's member-specific settings."""
     return f"member:{member}"

@@ -1,4 +1,4 @@
-"""What may be written into the server's configuration, and how (spec/rest.md 2, spec/config-keys.md 2)."""
+"""Validate and write the server configuration."""
 
 from collections.abc import Mapping
 
@@ -14,9 +14,14 @@ Values = Mapping[str, object]
 
 
 def check(values: Values, hashed: str) -> dict[str, str]:
-    """The values of a request as they are stored. `hashed` is the hash of its trust password, if it has one.
+    """Validate the server configuration values of a request, and return them in their stored form.
 
-    Invalid with the words of the first wrong key by name, and how many more there are."""
+    Args:
+        hashed: Hash of the trust password in the request, if there is one.
+
+    Raises:
+        Invalid: A key or value is invalid. The message describes the first error and counts the rest.
+    """
     stored: dict[str, str] = {}
     errors: list[str] = []
     for name in sorted(values):
@@ -49,9 +54,10 @@ def _check_one(name: str, value: object, hashed: str) -> str:
 
 
 def change(draft: Draft, member: int, values: Values, hashed: str, replace: bool) -> set[str]:
-    """Writes the configuration: all of it (PUT: an absent key goes back to its default), or the given keys (PATCH).
+    """Update the server configuration, and return the names of the keys that changed.
 
-    Returns the names of the keys that changed."""
+    With `replace` (PUT), keys that are not given are reset to their defaults. Otherwise (PATCH), they are kept.
+    """
     stored = check(values, hashed)
     kept = PASSWORD if values.get(PASSWORD) is True else None
     current = effective(draft, member)
@@ -67,21 +73,24 @@ def change(draft: Draft, member: int, values: Values, hashed: str, replace: bool
 
 
 def advertised(config: Mapping[str, str]) -> str:
-    """The address that other members reach this one at, from its effective configuration. Invalid for none, and for a
-    wildcard."""
+    """Return the address at which other members reach this member, given its effective configuration.
+
+    Raises:
+        Invalid: No address is set, or it is a wildcard address.
+    """
     address = config.get(CLUSTER_ADDRESS) or config.get(ADDRESS, "")
     if not address:
         raise Invalid("no core.https_address config is set on this node")
     if is_wildcard(address):
         raise Invalid(
-            f"the address {address} is one that other members cannot reach: "
-            "set core.https_address or cluster.https_address to this member's own address"
+            f"other members cannot reach the wildcard address {address}: set core.https_address or "
+            "cluster.https_address to this member's own address"
         )
     return address
 
 
 def listened(config: Mapping[str, str]) -> tuple[str, ...]:
-    """The addresses to listen on, from an effective configuration: the API's, and the cluster's if that is another."""
+    """Return the addresses to listen on: the API address, and the cluster address unless the former covers it."""
     address, own = config.get(ADDRESS, ""), config.get(CLUSTER_ADDRESS, "")
     if not own or (address and covers(address, own)):
         return (address,) if address else ()

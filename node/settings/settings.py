@@ -1,4 +1,4 @@
-"""The settings in force on a member, read from what is applied here."""
+"""Read a member's effective server configuration from the local database."""
 
 from lxdnode.drivers.config import is_true
 from lxdnode.node.settings.keys import ADDRESS, CLUSTER_ADDRESS, SERVER_KEYS
@@ -8,14 +8,14 @@ from lxdnode.node.store.store import Store
 
 
 def effective(view: View, member: int) -> dict[str, str]:
-    """The configuration of a member: the cluster's keys and its own, without those at their default."""
+    """Return a member's non-default settings, both cluster-wide and member-specific."""
     shared = {name: setting.value for name, setting in view.all(SETTINGS, CLUSTER)}
     own = {name: setting.value for name, setting in view.all(SETTINGS, member_group(member))}
     return shared | own
 
 
 def value_of(view: View, member: int, name: str) -> str:
-    """The value of one key for a member, or its default."""
+    """Return the value of a server configuration key for a member, or its default."""
     key = SERVER_KEYS.find(name)
     assert key is not None, name
     setting = view.get(SETTINGS, name, member_group(member) if key.member else CLUSTER)
@@ -23,27 +23,27 @@ def value_of(view: View, member: int, name: str) -> str:
 
 
 class Settings:
-    """Reads server keys; writing them is `rules.py`."""
+    """Read-only access to this member's effective server configuration."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
 
     def get(self, name: str) -> str:
-        """The value of a key, or its default."""
+        """Return the value of a server configuration key, or its default."""
         return value_of(self._store.view(), self._store.member, name)
 
     def number(self, name: str) -> int:
-        """The value of an integer key."""
+        """Return the value of a server configuration key as an integer."""
         return int(self.get(name))
 
     def flag(self, name: str) -> bool:
-        """Whether a boolean key is on."""
+        """Return the value of a server configuration key as a boolean."""
         return is_true(self.get(name))
 
     def addresses(self) -> dict[str, str]:
-        """The keys that say where this member listens."""
+        """Return this member's `core.https_address` and `cluster.https_address` settings, where set."""
         return {name: value for name, value in self.all().items() if name in (ADDRESS, CLUSTER_ADDRESS)}
 
     def all(self) -> dict[str, str]:
-        """Every key that is not at its default."""
+        """Return all of this member's server settings that differ from their defaults."""
         return effective(self._store.view(), self._store.member)

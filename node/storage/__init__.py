@@ -1,1 +1,1 @@
-"""Storage pools and volumes: their documents, what is allowed, and this member's part of them."""
+"""Storage pools and volumes: database records, validation, and their state on this member."""

@@ -1,6 +1,7 @@
-"""How long a member keeps the base of a container that has come or gone (drivers/storage/btrfs/bases.py).
+"""Expire the cached parent snapshots that make repeated btrfs container moves incremental.
 
-A base only saves time: it goes when its room may be needed, and nothing is lost with it."""
+A cached parent only saves time, so it can be deleted whenever its space may be needed.
+"""
 
 import time
 from collections.abc import AsyncIterator
@@ -24,34 +25,34 @@ logger = structlog.get_logger(__name__)
 _EXPIRY = "cluster.move_cache_expiry"
 _HOUR = 3600.0
 _FULLEST = 0.5
-"""The share of a pool that may be used while it keeps bases."""
+"""Maximum fraction of a pool that may be in use while it keeps cached parents."""
 _LOOK = 30.0
-"""Seconds between two looks at the pools: no event says that one fills."""
+"""Seconds between checks. There is no notification when a pool fills up."""
 
 
 class Bases:
-    """Those in the pools of this member. Containers are given by id."""
+    """Cache of parent snapshots for incremental moves, in this member's pools. Methods take container IDs."""
 
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
         self._pools = pools
         self._containers: set[str] = set()
-        """Those that had a base at the last look."""
+        """IDs of the containers that had a cached parent at the last check."""
         self._changed = trio.Event()
 
     def last_move(self, pool: str, container: str) -> str:
-        """The move of a container whose base is here, "" for none."""
+        """Return the ID of the move that left a container's cached parent, or "" if there is none."""
         return next((base.move for base in bases.kept(self._pools.driver(pool)) if base.container == container), "")
 
     @asynccontextmanager
     async def renewing(self, pool: str, container: str, move: str, last: str) -> AsyncIterator[Place]:
-        """See `bases.renewing`."""
+        """Yield a staging area for a move, which replaces the container's cached parent when the block succeeds."""
         async with bases.renewing(Base(self._pools.driver(pool), container, move), last) as place:
             yield place
         self._changed.set()
 
     def reconcilers(self) -> list[Reconciler]:
-        """They have `expire` look at once when a container with a base changes, or the setting."""
+        """Return reconcilers that trigger expiry when the expiry setting or a container with a cached parent changes."""
         return [Reconciler(table, tuple, self._notice) for table in (CONTAINERS.name, SETTINGS.name)]
 
     async def _notice(self, id: str) -> None:
@@ -59,14 +60,16 @@ class Bases:
             self._changed.set()
 
     async def expire(self, own: Log) -> None:
-        """Removes the bases that are not wanted any more, until cancelled."""
+        """Delete cached parents that have expired or are no longer useful, until cancelled."""
         await self._node.ready.wait()
         while True:
             self._changed = trio.Event()
             try:
                 await self._remove_unwanted()
             except (DriverError, OSError) as error:
-                logger.warning("what is kept of a moved container cannot be removed yet", error=str(error))
+                logger.warning(
+                    "failed to delete the cached parent snapshot of a moved container, will retry", error=str(error)
+                )
             with trio.move_on_after(_LOOK):
                 await self._changed.wait()
 

@@ -1,7 +1,7 @@
-"""Warns of pools of this member that are nearly full: in its log, and in `lxd-node cluster status`. The same look
-has each pool see to the limits of its volumes.
+"""Warn about nearly full storage pools on this member, in the log and in `lxd-node cluster status`.
 
-Owns the bound, and that each crossing of it is told once; refuses to make room."""
+Each threshold crossing is logged once. The same periodic check lets each driver maintain its volume limits.
+"""
 
 from collections.abc import Callable, Iterable
 
@@ -14,32 +14,36 @@ from lxdnode.raft.log import Log
 
 logger = structlog.get_logger(__name__)
 _NEARLY_FULL, _ROOMY = 0.9, 0.85
-"""Where a warning begins, and where it ends: a pool that wavers around one bound would fill the log."""
+"""Usage fractions at which a warning starts and ends. The gap keeps a pool near the threshold from flooding the log."""
 _LOOK = 60.0
-"""Seconds between two looks: a pool that fills makes no event."""
+"""Seconds between checks. There is no notification when a pool fills up."""
 
 
 class Fullness:
-    """`pools` gives those that are in use."""
+    """Monitors storage pool usage.
+
+    Args:
+        pools: Returns the drivers of the pools in use.
+    """
 
     def __init__(self, pools: Callable[[], Iterable[Driver]]) -> None:
         self._pools = pools
         self._warnings: dict[str, dict[str, str]] = {}
-        """By pool, and by what runs out in it."""
+        """Active warnings by pool name and by the resource that is running out."""
 
     def warnings(self) -> list[str]:
-        """What the last look has found, in words."""
+        """Return the warning messages from the last check."""
         return [words for pool in self._pools() for words in self._warnings.get(pool.pool, {}).values()]
 
     async def watch(self, ready: trio.Event, _log: Log) -> None:
-        """Looks from when the pools are `ready`, until cancelled."""
+        """Check the pools periodically once `ready` is set, until cancelled."""
         await ready.wait()
         while True:
             await self.look()
             await trio.sleep(_LOOK)
 
     async def look(self) -> None:
-        """Asks each pool once."""
+        """Check the usage of each pool once."""
         self._warnings = {pool.pool: await self._look_at(pool) for pool in self._pools()}
 
     async def _look_at(self, pool: Driver) -> dict[str, str]:
@@ -50,8 +54,9 @@ class Fullness:
                 found["breakdown"] = words
             else:
                 await pool.keep_limits()
-        except (DriverError, OSError) as error:  # It has just gone, or Ceph is away: whoever uses it is told.
-            logger.info("a storage pool does not say how full it is", pool=pool.pool, error=str(error))
+        # The pool was just deleted, or Ceph is unreachable. Its users get their own errors.
+        except (DriverError, OSError) as error:
+            logger.info("failed to read storage pool usage", pool=pool.pool, error=str(error))
             return known
         for gauge in gauges:
             if gauge.share >= (_ROOMY if gauge.what in known else _NEARLY_FULL):
@@ -59,5 +64,5 @@ class Fullness:
         for what in found.keys() - known.keys():
             logger.warning(found[what], pool=pool.pool)
         if known and not found:
-            logger.warning("a storage pool has room again", pool=pool.pool)
+            logger.warning("storage pool has enough free space again", pool=pool.pool)
         return found

@@ -1,9 +1,16 @@
-"""Volumes whose rename was broken off: a driver may fail before or after the data have the new name."""
+"""Recover interrupted volume renames. A storage driver can fail before or after the new name takes effect."""
 
 from lxdnode.drivers.storage.base import Driver, Volume
 
 
 async def give_name(driver: Driver, right: Volume, wrong: Volume) -> None:
-    """Has a volume bear the `right` one of its two names. When there are data under both, the others are not its."""
+    """Complete or revert an interrupted volume rename.
+
+    Does nothing if both names exist: the other one is then a different volume.
+
+    Args:
+        right: The volume under the name it should have.
+        wrong: The volume under the name it may still have.
+    """
     if not await driver.has_volume(right) and await driver.has_volume(wrong):
         await driver.rename_volume(wrong, right.name)

@@ -1,5 +1,7 @@
-"""What is replicated of pools and volumes. A container's root volume has no document of its own: the container's one
-names its pool and member."""
+"""Database records of storage pools, volumes and volume snapshots.
+
+A container's root volume has no record of its own. The container record names its pool and member.
+"""
 
 from collections.abc import Mapping
 from typing import Literal
@@ -12,25 +14,32 @@ from lxdnode.node.definitions.records import Definition, Noun, Words
 from lxdnode.node.store.documents import Record, Table
 
 VolumeKind = Literal["custom", "image", "container"]
-"""What clients call a volume."""
+"""Volume type as named in the API."""
 ContentType = Literal["filesystem", "block"]
-"""Whether a volume has files, or is a disk (`drivers/storage/block.py`)."""
+"""Content type of a volume: a file system or a block device."""
 VolumePhase = Literal["pending", "created", "deleting"]
 PREFIX = "default_"
-"""Stands before the name of a new custom volume on the host. LXD has its project there, and scripts know that."""
+"""Prefix of the on-host name of new custom volumes. LXD puts the project name there, and scripts rely on it."""
 
 
 class Pool(Definition, frozen=True):
-    """`(pools, "", ID)`."""
+    """Database record of a storage pool, keyed by pool ID."""
 
     driver: str = "dir"
 
 
 class Volume(Record, frozen=True):
-    """`(volumes, POOL, ID)`: a custom volume, or an unpacked image (`kind`), whose name is its fingerprint. `member`:
-    number of the member that has it; `incarnation`: of the daemon that makes a pending one, so that its successor knows
-    that nobody does. That of a container has no such document: `volume_rules.root_volumes` makes one of what the
-    container's says. `prefix`: `PREFIX`, or none for a custom volume that an earlier version has made."""
+    """Database record of a custom volume or an image volume, keyed by pool ID and volume ID.
+
+    Records for container root volumes are not stored, but derived from the container records.
+
+    Attributes:
+        name: Volume name. For an image volume, the image fingerprint.
+        member: ID of the cluster member that holds the volume.
+        incarnation: Incarnation of the daemon that is creating a pending volume, so that a later one can detect an
+            abandoned creation.
+        prefix: Prefix of the on-host name. Empty for custom volumes created by earlier versions.
+    """
 
     name: str
     member: int
@@ -44,23 +53,28 @@ class Volume(Record, frozen=True):
 
     @property
     def is_block(self) -> bool:
-        """Whether it is a disk."""
+        """Whether this is a block volume."""
         return self.content_type == "block"
 
     def keys_of(self, driver: str) -> str:
-        """Whose keys it takes in a pool of a driver, as `drivers/storage/keys.py` wants to be told."""
+        """Return the name of the configuration key set that applies to this volume in a pool with the given driver."""
         return keys.BLOCK if self.is_block else driver
 
     @property
     def is_mapped(self) -> bool:
-        """Whether the kernel is to map the owners of its files, so that containers of any id maps can share it.
-        Earlier versions had that for all volumes, and theirs keep it."""
+        """Whether the volume uses an ID-mapped mount, so that containers with different ID maps can share it.
+
+        Earlier versions did this for all volumes, so it remains the default for volumes that they created.
+        """
         return is_true(self.config.get(keys.SHIFTED, "" if self.prefix else "true"))
 
 
 class VolumeSnapshot(Record, frozen=True):
-    """`(volume-snapshots, VOLUME, ID)`: a snapshot of a custom volume, with the keys that this had then. Times are Unix
-    seconds; `expires_at` is 0 for never."""
+    """Database record of a custom volume snapshot, keyed by volume ID and snapshot ID.
+
+    `config` is the volume's configuration at the time of the snapshot. Times are Unix timestamps, and an `expires_at`
+    of 0 means never.
+    """
 
     name: str
     description: str = ""
@@ -88,16 +102,16 @@ NOUN = Noun(
 
 
 def names_of(pool: str, volume: Volume) -> str:
-    """The kind of the names that a volume's is one of: they are unique on a member, in a pool."""
+    """Return the name index for a volume. Volume names are unique per pool, volume type and member."""
     return f"volume:{pool}:{volume.kind}:{volume.member}"
 
 
 def on_host(volume: Volume) -> HostVolume:
-    """A volume as drivers know it."""
+    """Convert a volume record to the storage drivers' volume type."""
     is_snapshot = volume.kind == "container" and "/" in volume.name
     return HostVolume(Kind.SNAPSHOT if is_snapshot else Kind(volume.kind), volume.prefix + volume.name, volume.config)
 
 
 def snapshot_on_host(id: str, config: Mapping[str, str] | None = None) -> HostVolume:
-    """A snapshot of a custom volume as drivers know it."""
+    """Return the storage drivers' volume for a snapshot of a custom volume."""
     return HostVolume(Kind.CUSTOM_SNAPSHOT, id, config or {})

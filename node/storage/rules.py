@@ -1,4 +1,4 @@
-"""What may be written about pools (spec/storage.md 1 to 3, spec/rest.md 9). Volumes: `volume_rules.py`."""
+"""Validation and transaction functions for storage pool records."""
 
 from collections.abc import Mapping
 
@@ -18,7 +18,12 @@ from lxdnode.node.store.documents import Draft, View
 
 
 def check(pool: Pool) -> None:
-    """Refuses a pool that could never be made, in LXD's words and codes (Invalid, else its 500)."""
+    """Validate a new pool's name, driver and configuration, with LXD's messages and status codes.
+
+    Raises:
+        Invalid: The name is missing or invalid, or the driver is missing.
+        NodeError: The driver or a configuration key is invalid.
+    """
     if not pool.name:
         raise Invalid("No name provided")
     if "/" in pool.name or pool.name in (".", ".."):
@@ -33,7 +38,7 @@ def check(pool: Pool) -> None:
 
 
 def define(draft: Draft, pool: Pool, member: int) -> None:
-    """Names a member for a pool that a later request creates; the configuration is the member's own."""
+    """Define a pending pool on one member with its member-specific configuration, as `--target` does."""
     check(pool)
     id = draft.find(KIND, pool.name)
     known = draft.get(POOLS, id) if id else None
@@ -43,17 +48,20 @@ def define(draft: Draft, pool: Pool, member: int) -> None:
 
 
 def begin(draft: Draft, pool: Pool, me: int) -> str:
-    """Has every member make its part of a pool; returns the id."""
+    """Begin creating a pool on all members, and return its ID."""
     check(pool)
     try:
         return definition_rules.begin(NOUN, draft, pool, me)
     except (Invalid, AlreadyExists) as error:
-        # A taken name is LXD's 500 for pools.
+        # LXD returns status 500 for a pool name that is already in use.
         raise NodeError(str(error)) from None
 
 
 def shown_config(view: View, pool: Pool, me: int, target: int | None) -> dict[str, str]:
-    """A pool's configuration as a client sees it: member keys only of a target, or where there is one member."""
+    """Return a pool's configuration as shown to clients.
+
+    Member-specific keys are included only if `target` is given or the server is not clustered.
+    """
     if target is not None:
         return pool.whole(target)
     return dict(pool.config) if is_clustered(view) else pool.whole(me)
@@ -62,11 +70,17 @@ def shown_config(view: View, pool: Pool, me: int, target: int | None) -> dict[st
 def replace(
     draft: Draft, id: str, description: str, config: Mapping[str, str], me: int, target: int | None = None
 ) -> bool:
-    """Gives a pool another configuration, as `shown_config` has it; returns whether members have something to do for
-    it. Invalid for wrong keys, NodeError for those that cannot change."""
+    """Replace a pool's description and configuration, and return whether members must apply the change.
+
+    `config` has the form that `shown_config` returns.
+
+    Raises:
+        Invalid: A key is invalid.
+        NodeError: A key cannot be changed.
+    """
     pool = draft.get(POOLS, id)
     if pool is None:
-        raise NodeError("The storage pool was deleted meanwhile")
+        raise NodeError("The storage pool was deleted during the update")
     old, new = shown_config(draft, pool, me, target), filled(config)
     member = target if is_clustered(draft) else me
     own = NOUN.keys.member_keys(new)
@@ -96,22 +110,30 @@ def _check_change(pool: Pool, old: Mapping[str, str], changed: Mapping[str, str]
         raise NodeError(f'The LVM storage pool "{pool.name}" {words}')
     if "size" in changed:
         if not old.get("source", "").endswith(f"/{FILES}/{pool.name}.img"):
-            raise Invalid(f'Storage pool "{pool.name}" lies in no file of its own: enlarge what it lies on')
+            raise Invalid(
+                f'Cannot resize storage pool "{pool.name}": it is not loop-backed. Grow the underlying device or '
+                "file system instead"
+            )
         if parse_size(changed["size"]) < parse_size(old.get("size", "")):
             raise Invalid(f'Storage pool "{pool.name}" cannot shrink: give a size above {old["size"]}')
         if pool.driver == "btrfs" and parse_size(changed["size"]) < 256 << 20:
-            raise Invalid(f'Storage pool "{pool.name}" cannot grow so little: the kernel wants 256MiB or more')
+            raise Invalid(
+                f'Cannot resize storage pool "{pool.name}": the kernel requires a btrfs size of at least 256MiB'
+            )
 
 
 def _with_source(own: dict[str, str], old: Mapping[str, str]) -> dict[str, str]:
-    """The member keys of a pool whose source is its volume group, by the name that the group has from now on."""
+    """Return an LVM pool's member keys with `source` following a renamed volume group, if it named that group."""
     name = own.get("lvm.vg_name")
     return own | {"source": name} if name and old.get("source") == old.get("lvm.vg_name") else own
 
 
 def remove(draft: Draft, name: str) -> str:
-    """Has every member remove its part of a pool that nobody uses, with the images that are unpacked there; returns the
-    id. Invalid with LXD's words."""
+    """Mark an unused pool for deletion on all members, delete its image volume records, and return its ID.
+
+    Raises:
+        Invalid: Volumes, containers or profiles still use the pool.
+    """
     id, _pool = draft.named(POOLS, name)
     volumes = list(draft.all(VOLUMES, id))
     if any(volume.kind == "custom" for _id, volume in volumes) or draft.users(POOLS.reference(id)):
@@ -125,7 +147,7 @@ def remove(draft: Draft, name: str) -> str:
 
 
 def profiles(view: View, pool: str) -> list[str]:
-    """The names of the profiles with a disk in a pool, sorted."""
+    """Return the sorted names of the profiles that have a disk device on a pool."""
     return sorted(
         profile.name
         for _id, profile in view.all(PROFILES)
@@ -134,7 +156,7 @@ def profiles(view: View, pool: str) -> list[str]:
 
 
 def with_defaults(pool: Pool) -> Pool:
-    """A pool as it is stored when a client creates it: what it gave as source is kept aside."""
+    """Return a new pool with its requested `source` saved as `volatile.initial_source`."""
     if not pool.config.get("source"):
         return pool
     config = {**pool.config, "volatile.initial_source": pool.config["source"]}

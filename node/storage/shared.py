@@ -1,7 +1,8 @@
-"""Pools whose volumes all members see.
+"""Storage pools that all cluster members share, such as Ceph.
 
-Owns that one member makes and removes what such a pool stands on, and that each has only its own volumes in use: the
-documents say which they are. Drivers see to it that no other one has them as well."""
+One member creates and deletes the backing store. Each member activates only the volumes that the database assigns to
+it, and the driver ensures that no other member has them active.
+"""
 
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
@@ -25,27 +26,29 @@ from lxdnode.node.storage.volume_snapshots import check_owners, is_being_restore
 
 logger = structlog.get_logger(__name__)
 _PLACE = "ceph.osd.pool_name"
-"""The key that names what a pool stands on."""
+"""Configuration key that names a shared pool's backing store."""
 _AT_A_TIME = 8
-"""How many volumes are brought into use together: each waits for others most of the time."""
+"""Number of volumes activated concurrently. Each activation spends most of its time waiting."""
 
 
 class Shared:
-    """Methods do nothing for pools of other drivers, and raise DriverError or NodeError."""
+    """Operations on shared storage pools. Methods skip local pools, and raise DriverError or NodeError."""
 
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
         self._pools = pools
 
     def has(self, pool: str) -> bool:
-        """Whether a pool is one of these, by name."""
+        """Return whether the named pool is shared between members."""
         _id, record = self._node.store.view().named(POOLS, pool)
         return find(record.driver).is_shared
 
     @asynccontextmanager
     async def made(self, pool: Pool) -> AsyncIterator[Pool]:
-        """Has there what a pool stands on that is written in the block; yields the pool with what the driver chose.
-        It is removed again when the block fails and leaves no such pool."""
+        """Create a shared pool's backing store, and yield the pool with the configuration that the driver chose.
+
+        The block must write the pool record. If the block fails and no such pool exists, the backing store is deleted.
+        """
         rules.check(pool)
         if not find(pool.driver).is_shared:
             yield pool
@@ -57,33 +60,40 @@ class Shared:
         self._node.store.rehearse(lambda draft: rules.begin(draft, pool, me))
         async with Undo() as undo:
             config = await driver.create()
-            undo.add(f"remove what {pool.name} stands on", self._remove_unknown, pool, config)
+            undo.add(f"delete the backing store of pool {pool.name}", self._remove_unknown, pool, config)
             left = NOUN.keys.member_keys(config) if is_clustered(view) else {}
             yield msgspec.structs.replace(pool, config={key: config[key] for key in config.keys() - left.keys()})
 
     async def _remove_unknown(self, pool: Pool, config: dict[str, str]) -> None:
-        """It stays when the pool may still come to be, once there is a quorum again: whoever asks anew finds it."""
+        """Delete the backing store of a pool whose creation failed.
+
+        Without quorum it is kept, because the creation may still commit. A repeated request reuses it.
+        """
         if await self._is_unneeded(pool.name, config):
             await find(pool.driver)(self._node.directory, pool.name, config).delete()
 
     async def remove(self, pool: Pool) -> None:
-        """Removes what a pool stood on that the members have taken out of use. It stays when another pool has its
-        name or its place by now: a member that was cut off hears late that its deletion was committed."""
+        """Delete a shared pool's backing store after all members have released the pool.
+
+        It is kept if another pool now has the same name or backing store. A partitioned member can learn late that its
+        deletion was committed.
+        """
         if find(pool.driver).is_shared and await self._is_unneeded(pool.name, pool.config):
             await self._pools.driver_of(pool).delete()
 
     async def _is_unneeded(self, name: str, config: Mapping[str, str]) -> bool:
-        """Whether the cluster confirms that no pool has this name, or stands on the same."""
+        """Return whether the cluster confirms that no pool has this name or uses the same backing store."""
         if await self._node.store.barrier() is not None:
             logger.warning(
-                "what a storage pool stands on stays: the cluster cannot say whether it is needed", pool=name
+                "keeping the backing store of a storage pool: cannot confirm with the cluster that it is unused",
+                pool=name,
             )
             return False
         pools = (pool for _id, pool in self._node.store.view().all(POOLS) if pool.phase != "deleting")
         return not any(pool.name == name or pool.config.get(_PLACE) == config.get(_PLACE, name) for pool in pools)
 
     async def bring(self, pool: Pool) -> None:
-        """Brings this member's volumes of a pool into use. One that cannot be leaves the others of use."""
+        """Activate this member's volumes in a shared pool. A failure of one volume does not affect the others."""
         driver, limiter = self._pools.driver_of(pool), trio.CapacityLimiter(_AT_A_TIME)
         if driver.is_shared:
             async with self._pools.held(pool.name), trio.open_nursery() as nursery:
@@ -91,8 +101,14 @@ class Shared:
                     nursery.start_soon(_make_ready, driver, volume, limiter)
 
     async def fetch(self, disks: Iterable[Mapping[str, str]]) -> None:
-        """Has the custom volumes among some disks on this member: another one that has them gives them up, or is away.
-        NodeError or DriverError while they are used there."""
+        """Take over the shared custom volumes that the given disk devices refer to.
+
+        The current owner is asked to release them, unless it is offline.
+
+        Raises:
+            NodeError: The owner is still using a volume.
+            DriverError: A volume cannot be activated here.
+        """
         for disk in disks:
             if disk.get("type") == "disk" and disk.get("source") and disk.get("pool") and self.has(disk["pool"]):
                 view = self._node.store.view()
@@ -105,7 +121,7 @@ class Shared:
                         await self._take_back(id)
 
     async def _take_back(self, id: str) -> None:
-        """Has a volume in use again that was given up for a member which never took it: that one may have died."""
+        """Reactivate a volume that was released for another member that never took it over, perhaps due to a crash."""
         pool, volume = volume_rules.locate(self._node.store.view(), id)
         driver = self._pools.driver(pool)
         if driver.path(on_host(volume)).exists():
@@ -113,7 +129,8 @@ class Shared:
         async with self._node.locks.hold(id, "move"):
             view = self._node.store.view()
             _pool, volume = volume_rules.locate_own(view, id, self._node.member)
-            for one in reversed(volume_rules.with_snapshots(view, id, volume)):  # Its path says that all is done.
+            # The volume goes last: its path marks completion.
+            for one in reversed(volume_rules.with_snapshots(view, id, volume)):
                 await driver.make_ready(one)
 
     async def _fetch(self, pool_id: str, owner: int, id: str) -> None:
@@ -125,7 +142,7 @@ class Shared:
             driver = self._pools.driver(pool)
             async with Undo() as undo:
                 for one in volume_rules.with_snapshots(self._node.store.view(), id, volume):
-                    undo.add(f"give {one} back", driver.release, one)
+                    undo.add(f"release {one}", driver.release, one)
                     await driver.make_ready(one)
                 await self._node.store.transact(
                     lambda draft: volume_rules.change_member(draft, pool_id, id, self._node.member),
@@ -135,11 +152,17 @@ class Shared:
                 )
 
     async def give_up(self, id: str) -> None:
-        """Takes a custom volume of this member out of use, for another one to have it. NodeError while it is used."""
+        """Deactivate a shared custom volume so that another member can take it over.
+
+        Raises:
+            NodeError: The volume is in use.
+        """
         async with self._node.locks.hold(id, "move"):
             pool, volume = volume_rules.locate(self._node.store.view(), id)
             if is_being_restored(self._node.notes, id):
-                raise NodeError(f'Storage volume "{volume.name}" is being restored: try again after that')
+                raise NodeError(
+                    f'Storage volume "{volume.name}" is being restored: try again when the restore has finished'
+                )
             check_owners(self._node.notes, id, volume)
             driver = self._pools.driver(pool)
             async with Undo() as undo:
@@ -154,38 +177,38 @@ class Shared:
                     ) from error
 
     async def volumes(self, pool: Pool) -> list[HostVolume]:
-        """All in such a pool, but unpacked images: none while nobody can tell."""
+        """Return all volumes in a shared pool except image volumes, or an empty list if they cannot be listed."""
         driver = self._pools.driver_of(pool)
         if not driver.is_shared or not driver.is_mounted:
             return []
         try:
             return sorted(await driver.volumes(), key=lambda volume: volume.path)
         except DriverError as error:
-            logger.warning("nobody can tell what is in a storage pool", pool=pool.name, error=str(error))
+            logger.warning("failed to list the volumes of a storage pool", pool=pool.name, error=str(error))
             return []
 
     def containers(self) -> list[tuple[str, str]]:
-        """(pool, name) of each container whose volume is in use here, whoever has it by the documents."""
+        """Return (pool, name) for each container whose shared volume is active here, regardless of its recorded owner."""
         found = (pool for _id, pool in self._node.store.view().all(POOLS) if find(pool.driver).is_shared)
         folders = ((pool.name, self._pools.driver_of(pool).path(HostVolume(Kind.CONTAINER, ""))) for pool in found)
         return [(pool, path.name) for pool, folder in folders if folder.is_dir() for path in folder.iterdir()]
 
     def snapshots(self, pool: str, name: str) -> list[str]:
-        """The names of the snapshots of such a container that have a place here."""
+        """Return the names of a container's shared snapshot volumes that have a mount point on this host."""
         folder = self._pools.driver(pool).path(HostVolume(Kind.SNAPSHOT, name))
         return [path.name for path in folder.iterdir()] if folder.is_dir() else []
 
     async def has_lost(self, pool: str, name: str) -> bool:
-        """Whether another host has taken over the volume of such a container."""
+        """Return whether another host has taken over a container's shared volume."""
         return await self._pools.driver(pool).has_lost(HostVolume(Kind.CONTAINER, name))
 
     async def take(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
-        """Brings the volumes of a container and its snapshots into use here, which no other member has in use."""
+        """Activate the volumes of a container and its snapshots on this host. No other member may have them active."""
         for volume in _volumes(name, snapshots):
             await self._pools.driver(pool).make_ready(volume)
 
     async def release(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
-        """Takes the volumes of a container and its snapshots out of use here."""
+        """Deactivate the volumes of a container and its snapshots on this host."""
         for volume in _volumes(name, snapshots):
             await self._pools.driver(pool).release(volume)
 
@@ -199,4 +222,4 @@ async def _make_ready(driver: Driver, volume: HostVolume, limiter: trio.Capacity
         try:
             await driver.make_ready(volume)
         except DriverError as error:
-            logger.error("a volume cannot be used", pool=driver.pool, volume=volume.name, error=str(error))
+            logger.error("failed to activate volume", pool=driver.pool, volume=volume.name, error=str(error))

@@ -1,4 +1,4 @@
-"""What the `size` of a custom volume means on the host."""
+"""Apply the `size` key of a custom volume on the host."""
 
 from lxdnode.drivers.config import parse_size
 from lxdnode.drivers.storage import block
@@ -7,7 +7,11 @@ from lxdnode.node.storage.records import Volume, on_host
 
 
 async def apply_size(driver: Driver, volume: Volume) -> None:
-    """Gives the disk of a block volume its size, or limits another volume where the pool can. DriverError."""
+    """Grow a block volume to its configured size, or set a file system volume's quota if the pool supports it.
+
+    Raises:
+        DriverError: The size could not be applied.
+    """
     if volume.is_block:
         await block.grow(driver.path(on_host(volume)), block.size_of(volume.config))
     elif driver.capabilities.quotas:

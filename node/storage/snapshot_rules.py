@@ -1,6 +1,7 @@
-"""What may be written about the snapshots of custom volumes, and the names of all snapshots.
+"""Queries and transaction functions for custom volume snapshots, and name validation for all snapshots.
 
-Volumes and snapshots are given by id."""
+Volumes and snapshots are identified by ID.
+"""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -17,7 +18,7 @@ from lxdnode.node.store.documents import Draft, View
 
 
 def check_name(name: str) -> None:
-    """Refuses names that cannot be the second part of `NAME/SNAP`, or a directory. Invalid."""
+    """Raise Invalid if a snapshot name cannot be used after the slash in `NAME/SNAPSHOT` or as a directory name."""
     if not name:
         raise Invalid("Snapshot name must not be empty")
     if "/" in name:
@@ -27,19 +28,23 @@ def check_name(name: str) -> None:
 
 
 def name_after(names: Iterable[str]) -> str:
-    """`snapN` with the number after the highest among some names."""
+    """Return `snapN`, where N is one more than the highest such number among the given names."""
     matches = (re.fullmatch(r"snap(\d+)", name) for name in names)
     return f"snap{max((int(match[1]) + 1 for match in matches if match), default=0)}"
 
 
 def all_of(view: View, volume: str) -> dict[str, VolumeSnapshot]:
-    """The snapshots of a volume that are ready, by id, the oldest first."""
+    """Return a volume's completed snapshots by ID, oldest first."""
     found = (pair for pair in view.all(VOLUME_SNAPSHOTS, volume) if pair[1].phase == "created")
     return dict(sorted(found, key=lambda pair: (pair[1].created_at, pair[1].name)))
 
 
 def find(view: View, volume: str, name: str) -> tuple[str, VolumeSnapshot]:
-    """(id, record) of the snapshot that bears a name. NotFound."""
+    """Return (ID, record) of a volume's snapshot by name.
+
+    Raises:
+        NotFound: There is no such snapshot.
+    """
     for id, snapshot in all_of(view, volume).items():
         if snapshot.name == name:
             return id, snapshot
@@ -47,7 +52,7 @@ def find(view: View, volume: str, name: str) -> tuple[str, VolumeSnapshot]:
 
 
 def listed(view: View, pool_id: str, volume: str) -> Iterator[Volume]:
-    """A volume, and its snapshots as lists of volumes have them: named `VOLUME/SNAP`."""
+    """Yield a volume and then its snapshots, as volume records named `VOLUME/SNAPSHOT`, for listings."""
     yield (record := volume_rules.get(view, pool_id, volume))
     for one in all_of(view, volume).values():
         name = f"{record.name}/{one.name}"
@@ -55,37 +60,55 @@ def listed(view: View, pool_id: str, volume: str) -> Iterator[Volume]:
 
 
 def check_free(view: View, volume: str, name: str) -> None:
-    """Invalid or AlreadyExists unless a snapshot of a volume can get a name."""
+    """Check that a name is valid and unused for a snapshot of a volume.
+
+    Raises:
+        Invalid: The name is invalid.
+        AlreadyExists: The name is in use.
+    """
     check_name(name)
     if any(snapshot.name == name for snapshot in all_of(view, volume).values()):
         raise AlreadyExists(f'Snapshot "{name}" already in use')
 
 
 def reserve(draft: Draft, volume: str, snapshots: Mapping[str, VolumeSnapshot]) -> None:
-    """Writes snapshots whose data are made next. NotFound when the volume has gone."""
+    """Insert pending snapshot records before their data is created.
+
+    Raises:
+        NotFound: The volume no longer exists.
+    """
     volume_rules.locate(draft, volume)
     for id, snapshot in snapshots.items():
         draft.put(VOLUME_SNAPSHOTS, id, msgspec.structs.replace(snapshot, phase="pending"), volume)
 
 
 def change(draft: Draft, volume: str, ids: Iterable[str], **fields: Any) -> None:
-    """Sets fields of some snapshots. NotFound."""
+    """Set fields on the given snapshot records.
+
+    Raises:
+        NotFound: One of the snapshots no longer exists.
+    """
     for id in ids:
         if (snapshot := draft.get(VOLUME_SNAPSHOTS, id, volume)) is None:
-            raise NotFound("A snapshot of the volume was deleted meanwhile")
+            raise NotFound("A snapshot of the volume was deleted during the operation")
         draft.put(VOLUME_SNAPSHOTS, id, msgspec.structs.replace(snapshot, **fields), volume)
 
 
 def rename(draft: Draft, volume: str, name: str, new: str) -> None:
-    """Gives a snapshot another name. Nothing changes on the host, where its id is its name."""
+    """Rename a volume snapshot. Nothing changes on the host, where snapshots are named by ID."""
     check_free(draft, volume, new)
     change(draft, volume, [find(draft, volume, name)[0]], name=new)
 
 
 def note_restored(draft: Draft, volume: str, snapshot: VolumeSnapshot, disk: int) -> None:
-    """Writes that the files of a volume have the owners of a snapshot's. Its other keys stay, as with LXD, but for the
-    size of a disk that a refresh has made larger. `disk`: the bytes that it has now, 0 for a volume of files. Rejected:
-    the `size` of the snapshot, which another server may have chosen."""
+    """Record that a volume was restored from a snapshot, by adopting the snapshot's ID map keys.
+
+    As in LXD, the other keys are kept, except that `size` grows if a refresh has enlarged a block volume. The
+    snapshot's own `size` is not used, because another server may have chosen it.
+
+    Args:
+        disk: Current size of the block volume in bytes, or 0 for a file system volume.
+    """
     pool, record = volume_rules.locate(draft, volume)
     config = with_maps(record.config, snapshot.config)
     if disk > size_of(config):
@@ -94,6 +117,6 @@ def note_restored(draft: Draft, volume: str, snapshot: VolumeSnapshot, disk: int
 
 
 def with_maps(config: Mapping[str, str], source: Mapping[str, str]) -> dict[str, str]:
-    """A configuration for files that are shifted as the configuration `source` says."""
+    """Return a volume configuration with its ID map keys replaced by those of `source`."""
     kept = {key: value for key, value in config.items() if key not in MAPS}
     return kept | {key: source[key] for key in MAPS if key in source}

@@ -1,6 +1,4 @@
-"""The volumes of snapshots on this member, beside the root volumes of their containers (spec/storage.md 4 and 6).
-
-Owns their names and the link that leads to them; refuses to know which snapshots there are: documents do."""
+"""Manage the volumes and symlinks of container snapshots on this member."""
 
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -18,8 +16,10 @@ SNAPSHOTS = "snapshots"
 
 
 class Snapshots:
-    """Snapshots by pool (its name), container and the part of their name after the slash. `size`: what their container
-    will be limited to, for drivers that have to know before. Methods raise DriverError."""
+    """Container snapshot volumes, identified by pool name, container name and the snapshot's short name.
+
+    A `size` argument is the container's future quota, which some drivers need at creation. Methods raise DriverError.
+    """
 
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
@@ -27,19 +27,21 @@ class Snapshots:
 
     @asynccontextmanager
     async def mounted(self, pool: str, container: str, names: Iterable[str]) -> AsyncIterator[dict[str, Path]]:
-        """Has the files of some snapshots of a container during the block: where they are, by name."""
+        """Mount snapshots of a container for the duration of the block, and yield their paths by name."""
         driver = self._pools.driver(pool)
         async with AsyncExitStack() as stack:
             yield {name: await stack.enter_async_context(driver.mounted(_volume(container, name))) for name in names}
 
     async def check_free(self, pool: str, container: str, name: str) -> None:
-        """DriverError when there are data under the name: what no document knows is nobody's to remove."""
+        """Raise DriverError if an orphaned volume exists under a snapshot's name. Orphans are never deleted
+        automatically.
+        """
         driver, volume = self._pools.driver(pool), _volume(container, name)
         if await driver.has_volume(volume):
-            raise DriverError(f"Data of an unknown {volume} are in the way: move {driver.place(volume)} away")
+            raise DriverError(f"An orphaned volume already exists for {volume}: move {driver.place(volume)} away")
 
     async def create(self, pool: str, container: str, name: str, still: Still | None = None) -> None:
-        """Makes a snapshot of what a container has on the disk now; one that runs stands `still` for it."""
+        """Create a snapshot of a container's root volume. `still` freezes a running container for the copy."""
         driver, source = self._pools.driver(pool), Volume(Kind.CONTAINER, container)
         await driver.copy_volume(source, _volume(container, name), still=still)
         self.link(pool, container)
@@ -47,7 +49,7 @@ class Snapshots:
     async def fill(
         self, pool: str, container: str, name: str, fill: Fill, size: str = "", look: Look | None = None
     ) -> None:
-        """Makes a snapshot with what `fill(path)` puts there (see `admit`)."""
+        """Create a snapshot volume, populate it by calling `fill` with its path, and validate the contents."""
         driver, volume = self._pools.driver(pool), _volume(container, name, size)
         async with Undo() as undo:
             await driver.create_volume(volume)
@@ -59,7 +61,7 @@ class Snapshots:
     async def become_container(
         self, pool: str, name: str, source_pool: str, source: str, snapshot: str, size: str = ""
     ) -> None:
-        """Makes the root volume of a container with the content of a snapshot of another one."""
+        """Create a container's root volume as a copy of another container's snapshot."""
         driver, origin = self._pools.driver(pool), self._pools.driver(source_pool)
         volume = Volume(Kind.CONTAINER, name, {"size": size})
         async with Undo() as undo:
@@ -68,18 +70,20 @@ class Snapshots:
             self._pools.link(name, driver.path(volume))
 
     async def restore(self, pool: str, container: str, name: str, config: Mapping[str, str]) -> None:
-        """Gives a container the files of its snapshot again; the keys of its volume stay. Can be repeated after a
-        crash."""
+        """Restore a container's root volume from a snapshot, keeping the volume's configuration.
+
+        This is safe to repeat after a crash.
+        """
         volume = Volume(Kind.CONTAINER, container, config)
         await self._pools.driver(pool).restore_volume(_volume(container, name), volume)
 
     async def delete(self, pool: str, container: str, name: str) -> None:
-        """Removes a snapshot; nothing when there is none."""
+        """Delete a container snapshot's volume, if it exists."""
         await self._pools.driver(pool).delete_volume(_volume(container, name))
         self.link(pool, container)
 
     async def rename(self, pool: str, old: tuple[str, str], new: tuple[str, str]) -> None:
-        """Renames a snapshot, as (container, name); nothing when it bears the new name already."""
+        """Rename a snapshot volume, unless it is already renamed. `old` and `new` are (container, snapshot) names."""
         driver = self._pools.driver(pool)
         if await driver.has_volume(_volume(*old)):
             await driver.rename_volume(_volume(*old), "/".join(new))
@@ -87,13 +91,13 @@ class Snapshots:
         self.link(pool, new[0])
 
     async def name_back(self, pool: str, wrong: tuple[str, str], right: tuple[str, str]) -> None:
-        """Ends a `rename` that was broken off, whichever way it went."""
+        """Complete or revert an interrupted snapshot rename, so that the volume has the name `right`."""
         await give_name(self._pools.driver(pool), _volume(*right), _volume(*wrong))
         self.link(pool, wrong[0])
         self.link(pool, right[0])
 
     def link(self, pool: str, container: str) -> None:
-        """D/snapshots/CT leads to the volumes of the snapshots, while there are any (spec/storage.md 4)."""
+        """Keep the symlink `snapshots/CONTAINER` in the state directory for as long as the container has snapshots."""
         volumes = self._pools.driver(pool).path(Volume(Kind.SNAPSHOT, container))
         link = self._node.directory / SNAPSHOTS / container
         if volumes.is_dir():
@@ -105,7 +109,7 @@ class Snapshots:
 
 
 def volumes_of(container: str, snapshots: Iterable[str], size: str = "") -> list[Volume]:
-    """Those of some snapshots, then that of their container."""
+    """Return the volumes of the named snapshots, followed by their container's root volume."""
     return [*(_volume(container, name, size) for name in snapshots), Volume(Kind.CONTAINER, container, {"size": size})]
 
 

@@ -1,7 +1,4 @@
-"""The volumes of this member's containers, in its pools (`pools.py`), and of the images that these are made of.
-
-Owns what is made of which volume; refuses to decide what is allowed (`rules.py`), and to handle custom volumes
-(`volumes.py`)."""
+"""Manage the container root volumes and image volumes in this member's storage pools."""
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
@@ -37,8 +34,10 @@ from lxdnode.node.store.documents import Draft, View
 
 
 class Unpacked:
-    """Images that are unpacked once in a pool, and cloned from then on, where its driver can; they go with their image
-    (spec/storage.md 6). Methods raise DriverError or NodeError."""
+    """Image volumes: images that are unpacked once per pool and then cloned, if the driver supports it.
+
+    An image volume is deleted with its image. Methods raise DriverError or NodeError.
+    """
 
     def __init__(self, node: Node, pools: Pools, images: Images, volumes: Volumes) -> None:
         self._node = node
@@ -47,16 +46,16 @@ class Unpacked:
         self._volumes = volumes
 
     async def content(self, fingerprint: str) -> ImageContent:
-        """How an image is unpacked: it is fetched from another member when this one lacks it."""
+        """Return the means to unpack an image, first fetching it from another member if necessary."""
         files = await self._images.provide(fingerprint)
         return ImageContent(fingerprint, partial(unpack, files.image, rootfs=files.rootfs))
 
     async def provide(self, pool: str, fingerprint: str) -> Volume:
-        """The volume of an image in a pool, made when there is none: once, however many wait."""
+        """Return an image's volume in a pool, creating it if necessary. Concurrent callers share one creation."""
         pool_id, _record = self._node.store.view().named(POOLS, pool)
         async with self._node.locks.hold(f"image:{fingerprint}:{pool}", "unpack"):
             id = volume_rules.holders(self._node.store.view(), pool_id, fingerprint, "image").get(self._node.member)
-            if id and not await self._volumes.exists(pool, fingerprint):  # Somebody has removed it by hand.
+            if id and not await self._volumes.exists(pool, fingerprint):  # It was deleted manually.
                 await self._volumes.delete(pool, id, self._author)
                 id = None
             if id is None:
@@ -64,7 +63,7 @@ class Unpacked:
         return Volume(Kind.IMAGE, fingerprint)
 
     def reconciler(self) -> Reconciler:
-        """Removes this member's volumes of images that were deleted."""
+        """Return a reconciler that deletes this member's volumes of deleted images."""
         return Reconciler(IMAGES.name, self._fingerprints, self.reconcile)
 
     def _fingerprints(self) -> Iterable[str]:
@@ -75,7 +74,7 @@ class Unpacked:
         return {volume.name for volume in found if volume.kind == "image"}
 
     async def reconcile(self, fingerprint: str) -> None:
-        """Removes the volumes of one image, if it was deleted."""
+        """Delete this member's volumes of an image, if the image has been deleted."""
         view = self._node.store.view()
         image = view.get(IMAGES, fingerprint)
         if image is not None and image.phase == "created":
@@ -91,8 +90,10 @@ class Unpacked:
 
 
 class Storage(Pools):
-    """The pools on this member, made and found by the methods of `Pools`, which this is, and what is in them.
-    Methods raise DriverError with the host's words."""
+    """Entry point to storage on this member: the pools, inherited from `Pools`, and the volumes in them.
+
+    Methods raise DriverError if a host operation fails.
+    """
 
     def __init__(self, node: Node, images: Images) -> None:
         super().__init__(node)
@@ -111,48 +112,56 @@ class Storage(Pools):
         return config
 
     def reconcilers(self) -> list[Reconciler]:
-        """What the daemon's loop runs for pools and volumes."""
+        """Return the reconcilers for pools and volumes."""
         of_volumes = (self.volumes.reconciler(), self._unpacked.reconciler(), *self.streams.bases.reconcilers())
         return [*super().reconcilers(), *of_volumes]
 
     def custom_volumes(self, view: View, number: int) -> list[str]:
-        """The names of a member's custom volumes, sorted."""
+        """Return the sorted names of a member's custom volumes."""
         volumes = (volume for pool_id, _pool in view.all(POOLS) for _id, volume in view.all(VOLUMES, pool_id))
         return sorted(volume.name for volume in volumes if volume.member == number and volume.kind == "custom")
 
     def check_removable(self, view: View, number: int) -> None:
-        """NodeError when a member has custom volumes, which would be lost with it."""
+        """Raise NodeError if a member still has custom volumes, which would be lost by removing it."""
         if names := self.custom_volumes(view, number):
             raise NodeError(f"node still has the following custom volumes: {', '.join(names)}")
 
     def remove_member(self, draft: Draft, number: int) -> None:
-        """Drops a member's parts, and the documents of its volumes."""
+        """Delete a removed member's per-member pool state and its volume records."""
         super().remove_member(draft, number)
         self.forget_volumes(draft, number)
 
     def forget_volumes(self, draft: Draft, number: int) -> None:
-        """Drops the documents of a member's volumes; their data stay."""
+        """Delete the records of a member's volumes, leaving the data in place."""
         for pool_id, _pool in list(draft.all(POOLS)):
             for id, volume in list(draft.all(VOLUMES, pool_id)):
                 if volume.member == number:
                     volume_rules.forget(draft, pool_id, id)
 
     async def unknown(self, view: View) -> list[tuple[str, Volume]]:
-        """Volumes on this host, with their pools, that no document speaks of: absence of a document is never a reason
-        to delete data."""
+        """Return (pool name, volume) for each orphaned volume on this host, meaning one without a database record.
+
+        A missing record is never a reason to delete data.
+        """
         found: list[tuple[str, Volume]] = []
         for pool_id, pool in _staying(view):
             if pool.part(self._node.member).state != "created":
                 continue
             there = await self.driver_of(pool).found()
-            # What was made meanwhile is known too.
+            # Also count volumes that were created during the scan.
             mine = self._known(view, pool_id, pool) | self._known(self._node.store.view(), pool_id, pool)
             found += [(pool.name, volume) for volume in there if volume not in mine]
         return found
 
     async def check_known(self, pool: str) -> None:
-        """Invalid when a member has unknown volumes in a pool that is to be deleted. One that does not tell keeps its
-        part on the disk. Nothing is asked about a shared pool, whose driver keeps them."""
+        """Check that a pool has no orphaned volumes before it is deleted.
+
+        Members that do not respond are skipped and keep their data on disk. Shared pools are skipped because their
+        driver preserves orphaned volumes.
+
+        Raises:
+            Invalid: A member has volumes in the pool with no database record.
+        """
         view, me = self._node.store.view(), self._node.member
         if view.find(KIND, pool) is None or self.shared.has(pool):
             return
@@ -160,7 +169,7 @@ class Storage(Pools):
             paths = await self.unknown_paths(view) if number == me else await self._unknown_of(number)
             if found := [path for path in paths if f"/{POOLS_FOLDER}/{pool}/" in path]:
                 raise Invalid(
-                    f'storage pool "{pool}" has data that no document knows on {name_of(view, number)}: '
+                    f'storage pool "{pool}" has volumes with no database record on {name_of(view, number)}: '
                     f'{", ".join(found)}. Run "lxd-node adopt" or "lxd-node forget" there'
                 )
 
@@ -171,7 +180,7 @@ class Storage(Pools):
         return []
 
     async def find_unknown(self, view: View) -> list[tuple[str, Volume]]:
-        """As `unknown`, with those in shared pools that no member has in use."""
+        """Return the orphaned volumes on this host, plus those in shared pools that are not active on any member."""
         found = await self.unknown(view)
         for pool_id, pool in _staying(view):
             known = self._known(view, pool_id, pool) | {volume for name, volume in found if name == pool.name}
@@ -179,7 +188,9 @@ class Storage(Pools):
         return found
 
     def _known(self, view: View, pool_id: str, pool: Pool) -> set[Volume]:
-        """The volumes on this host of which documents speak. Those of all members are in a shared pool."""
+        """Return the volumes of a pool on this host that have database records. For a shared pool, those of all
+        members.
+        """
         is_shared, me = self.shared.has(pool.name), self._node.member
         known = {on_host(one) for one in volume_rules.root_volumes(view, pool.name) if is_shared or one.member == me}
         for id, volume in view.all(VOLUMES, pool_id):
@@ -188,18 +199,20 @@ class Storage(Pools):
         return known
 
     async def unknown_paths(self, view: View) -> list[str]:
-        """Where they are."""
+        """Return the paths of the orphaned volumes on this host."""
         return [str(self.driver(pool).path(volume)) for pool, volume in await self.unknown(view)]
 
     def unmounted(self, view: View) -> list[str]:
-        """The pools of this member that nobody can look into now."""
+        """Return a description of each pool on this member that is not mounted and so cannot be scanned."""
         mine = (pool for _id, pool in view.all(POOLS) if pool.part(self._node.member).state == "created")
         return [f"storage pool {pool.name}, not mounted" for pool in mine if not self.driver_of(pool).is_mounted]
 
-    # The root volumes of containers. `size`: what they will be limited to, for drivers that have to know before.
+    # Container root volumes. `size` is the future quota, which some drivers need at creation.
 
     async def create_container(self, pool: str, name: str, *, image: str | None = None, size: str = "") -> Path:
-        """Makes the root volume of a container, empty or from an image (a full fingerprint); returns its path."""
+        """Create a container's root volume, empty or from the image with the given full fingerprint, and return its
+        path.
+        """
         driver, volume = self.driver(pool), Volume(Kind.CONTAINER, name, {"size": size})
         async with Undo() as undo:
             if image is not None and driver.capabilities.optimized_images:
@@ -214,14 +227,17 @@ class Storage(Pools):
     async def copy_container(
         self, pool: str, name: str, source: Container, snapshots: Sequence[str], size: str, still: Still | None = None
     ) -> None:
-        """Makes the root volumes of a container and its snapshots with the content of another one on this member, which
-        may run (`still`, see `Driver.copy_volume`)."""
+        """Create the volumes of a container and its snapshots by copying those of another local container.
+
+        Args:
+            still: Freezes the source container if it is running.
+        """
         sources, targets = volumes_of(source.name, snapshots), volumes_of(name, snapshots, size)
         await self.driver(pool).copy_volumes(sources, targets, origin=self.driver(source.pool), still=still)
         self._link_all(pool, name)
 
     async def fill_container(self, pool: str, name: str, fill: Fill, size: str = "", look: Look | None = None) -> None:
-        """Makes the root volume of a container with what `fill(path)` puts there (see `admit`)."""
+        """Create a container's root volume, populate it by calling `fill` with its path, and validate the contents."""
         driver, volume = self.driver(pool), Volume(Kind.CONTAINER, name, {"size": size})
         async with Undo() as undo:
             path = await driver.create_volume(volume)
@@ -240,19 +256,19 @@ class Storage(Pools):
         inner: Sequence[Subvolume],
         size: str = "",
     ) -> None:
-        """Makes the root volumes of a container and its snapshots of the streams in a tarball."""
+        """Create the volumes of a container and its snapshots from the send streams in an optimized backup."""
         await self.streams.unpack(pool, name, tarball, backend, snapshots, inner, size)
         self._link_all(pool, name)
 
     async def receive_from_member(self, cargo: Cargo, chunks: AsyncIterator[bytes], size: str = "") -> None:
-        """Makes the root volumes of a container and its snapshots of what another member sends."""
+        """Create the volumes of a container and its snapshots from the send streams of another cluster member."""
         await self.streams.receive_from_member(cargo, chunks, size)
         self._link_all(cargo.pool, cargo.name)
 
     async def receive_from_server(
         self, pool: str, name: str, sink: Sink, looks: Mapping[str, Look], size: str = ""
     ) -> None:
-        """Makes the root volumes of a container and its snapshots of what another server sends."""
+        """Create the volumes of a container and its snapshots from the send streams of another server."""
         await self.streams.receive_from_server(pool, name, sink, looks, size)
         self._link_all(pool, name)
 
@@ -261,18 +277,18 @@ class Storage(Pools):
         self.snapshots.link(pool, name)
 
     async def finish(self) -> None:
-        """Ends what a daemon that died has left of that, and of volumes."""
+        """Clean up optimized transfers and volume operations that a daemon crash interrupted."""
         await self.streams.finish()
         await self.volumes.finish()
 
     async def delete_container(self, pool: str, name: str, snapshots: Iterable[str]) -> None:
-        """Removes the root volumes of a container and of some snapshots; nothing where there is none."""
+        """Delete the volumes of a container and the named snapshots, ignoring any that do not exist."""
         await self.driver(pool).delete_volumes(volumes_of(name, snapshots))
         self.snapshots.link(pool, name)
         self.unlink(name)
 
     async def rename_container(self, pool: str, name: str, new: str) -> None:
-        """Gives the root volume of a container another name, which it may bear already: a link may be missing then."""
+        """Rename a container's root volume and update its symlink. Safe to repeat if the volume is already renamed."""
         driver = self.driver(pool)
         if await driver.has_volume(Volume(Kind.CONTAINER, name)):
             await driver.rename_volume(Volume(Kind.CONTAINER, name), new)
@@ -280,7 +296,7 @@ class Storage(Pools):
         self.link(new, driver.path(Volume(Kind.CONTAINER, new)))
 
     async def name_back(self, pool: str, wrong: str, right: str, snapshots: Iterable[str]) -> None:
-        """Ends the rename of a container's volumes that was broken off, whichever way it went."""
+        """Complete or revert an interrupted rename, so that a container's volumes have the name `right`."""
         await give_name(self.driver(pool), Volume(Kind.CONTAINER, right), Volume(Kind.CONTAINER, wrong))
         self.unlink(wrong)
         self.link(right, self.container_path(pool, right))
@@ -288,26 +304,30 @@ class Storage(Pools):
             await self.snapshots.name_back(pool, (wrong, snapshot), (right, snapshot))
 
     async def usage(self, container: Container) -> int | None:
-        """Bytes that the root volume of a container takes, where the driver of its pool can tell."""
+        """Return the disk usage of a container's root volume in bytes, or None if the driver cannot report it."""
         return await self.driver(container.pool).usage(Volume(Kind.CONTAINER, container.name, container.volume))
 
     def container_path(self, pool: str, name: str) -> Path:
-        """Where the root volume of a container is."""
+        """Return the path of a container's root volume."""
         return self.driver(pool).path(Volume(Kind.CONTAINER, name))
 
     def mounted(self, pool: str, name: str) -> AbstractAsyncContextManager[Path]:
-        """Has the files of a container, or of a snapshot (`CT/SNAP`), at a path during a block."""
+        """Mount the volume of a container or a `CONTAINER/SNAPSHOT` for the duration of a block, yielding its path."""
         return self.driver(pool).mounted(Volume(Kind.SNAPSHOT if "/" in name else Kind.CONTAINER, name))
 
     def root(self, pool: str, name: str) -> Path:
-        """Where the root file system of a container is. DriverError unless it is a directory itself."""
+        """Return the path of a container's rootfs.
+
+        Raises:
+            DriverError: The rootfs is not a real directory.
+        """
         return root_of(self.container_path(pool, name))
 
     async def make_ready(self, pool: str, name: str) -> None:
-        """Has the volume of a container that is about to start ready, where that was not so."""
+        """Activate a container's root volume before a start, if it is not already active."""
         await self.driver(pool).make_ready(Volume(Kind.CONTAINER, name))
 
 
 def _staying(view: View) -> list[tuple[str, Pool]]:
-    """The pools that are not being removed: the name of such a one is free, or another's."""
+    """Return the pools that are not being deleted. The name of a pool being deleted may already have been reused."""
     return [(id, pool) for id, pool in view.all(POOLS) if pool.phase != "deleting"]

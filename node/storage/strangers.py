@@ -1,6 +1,4 @@
-"""Volumes of containers whose content comes from outside: a backup, another server, or another member.
-
-Owns what of it stays; refuses to know how it comes."""
+"""Validate container volumes whose contents come from a backup, another server or another member."""
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -9,20 +7,27 @@ from lxdnode.drivers.storage import tree
 from lxdnode.drivers.storage.base import STATE, root_of
 
 Fill = Callable[[Path], Awaitable[None]]
-"""Puts the content into the volume at a path."""
+"""Callable that writes a volume's contents to the given path."""
 Look = Callable[[Path], Awaitable[None]]
-"""Looks at the state of processes that came with a volume, and raises DriverError or NodeError when it may not stay."""
+"""Callable that validates the CRIU checkpoint of an imported volume, raising DriverError or NodeError to reject it."""
 
 
 async def trust(state: Path) -> None:
-    """As `Look`, for what a member of the cluster sends: it may have a state, which was made here."""
+    """Accept any checkpoint. This is the validator for volumes sent by a cluster member, which is trusted."""
 
 
 async def admit(path: Path, fill: Fill, look: Look | None = None) -> None:
-    """Fills a volume, and has that on the disk. DriverError when it has no root file system then.
+    """Populate a volume from an external source, validate it and sync it.
 
-    The state of processes is left out unless somebody asked for it and looks at it (`look`): it says itself which user
-    they are and what they see, so that whoever wrote it would run as root of this host when it is restored."""
+    Args:
+        path: Mount point of the volume.
+        fill: Writes the contents.
+        look: Validates the CRIU checkpoint. If None, the checkpoint is deleted, because restoring an untrusted one
+            grants root on the host.
+
+    Raises:
+        DriverError: rootfs is missing or is not a real directory.
+    """
     await fill(path)
     root_of(path)
     if look is None:

@@ -1,9 +1,9 @@
-"""Containers as streams of btrfs, in which what a container and its snapshots share comes once: those that go to
-another member or server, and those of backups that have streams instead of files, which may be those of ZFS too.
+"""Optimized transfer of containers as storage driver send streams, for moves, migrations and backups.
 
-Owns the place where streams are made and received: in the pool itself when that is on btrfs, so that snapshots go on
-sharing what they have in common, and else in a file system that is made for it. Refuses to know what a backup says, and
-what the streams of other drivers are, which members send each other as well: they need no such place."""
+Data that a container shares with its snapshots is sent only once. Migrations use btrfs streams, backups use btrfs or
+ZFS streams, and moves use those of any driver that has them. btrfs streams are staged in the pool itself if it is on
+btrfs, so that snapshots keep sharing data, and otherwise in a temporary btrfs file system.
+"""
 
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -35,19 +35,25 @@ from lxdnode.node.storage.strangers import Look, admit
 BACKEND = "btrfs"
 _DESCRIPTION = "backup.yaml"
 _GROWTH, _LEAST = 3, 1 << 30
-"""Bytes of a file system for each byte of streams, and at least: small files take more room than in their stream."""
+"""Ratio of temporary file system size to stream size, and its minimum in bytes. Small files need more space on disk."""
 _MOST_FILES, _LONGEST_NAME = 2000, 255
-"""Streams of a backup in which subvolumes have their own, as tar is told all names at once; and bytes of a name."""
+"""Maximum number of streams in a backup, since tar gets all names at once, and maximum file name length in bytes."""
 Sealed = tuple[Subvolume, Path, Path | None]
-"""A read-only subvolume: what it is, where it is, and the one to which its stream says the difference, if any."""
+"""A read-only subvolume that is ready to send: its description, its path and its parent's path, if incremental."""
 
 
 @dataclass(frozen=True)
 class Cargo:
-    """What goes from one member to another: a container, with the names of its snapshots, the oldest first.
+    """Parameters of an optimized container transfer between members.
 
-    The receiver chooses `move`, the word under which both keep a base (`bases.py`), and tells the one that it has in
-    `last`. It says whether it takes subvolumes in these volumes (`nested`). An older version says none of this."""
+    Older versions send none of `move`, `last` and `nested`.
+
+    Attributes:
+        snapshots: Snapshot names, oldest first.
+        move: ID chosen by the receiver, under which both members cache the parent snapshot for the next move.
+        last: ID of the cached parent that the receiver already has.
+        nested: The receiver accepts nested subvolumes.
+    """
 
     id: str
     pool: str
@@ -59,7 +65,7 @@ class Cargo:
 
 
 class Streams:
-    """Methods raise DriverError."""
+    """Sends and receives container volumes as send streams. Methods raise DriverError."""
 
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
@@ -67,15 +73,15 @@ class Streams:
         self.bases = Bases(node, pools)
 
     def are_native(self, pool: str) -> bool:
-        """Whether containers in this pool go to other servers as streams."""
+        """Return whether a pool supports optimized migration to other servers."""
         return self._pools.driver(pool).capabilities.subvolumes
 
     def are_saved(self, pool: str) -> bool:
-        """Whether they can go into backups as streams."""
+        """Return whether a pool supports optimized backups."""
         return self.are_native(pool) or isinstance(self._pools.driver(pool), Zfs)
 
     def are_sent(self, pool: str) -> bool:
-        """Whether members send each other containers in this pool as streams."""
+        """Return whether a pool supports optimized moves between members."""
         return isinstance(self._pools.driver(pool), Sender)
 
     @asynccontextmanager
@@ -88,19 +94,25 @@ class Streams:
         still: Still | None = None,
         description: bytes = b"",
     ) -> AsyncIterator[list[Sealed]]:
-        """What a container and its snapshots have now, during the block: the snapshots, the oldest first, then the
-        container. After each come the subvolumes that lay in it; they are directories instead unless their list `fits`.
+        """Yield read-only copies of a container's snapshots, oldest first, and then of the container, ready to send.
 
-        `still`: see `Driver.copy_volume`. `description`: the `backup.yaml` that each gets."""
+        Each volume is followed by its nested subvolumes.
+
+        Args:
+            fits: Decides whether the list of subvolumes can be transferred. If not, nested ones become directories.
+            still: Freezes the container if it is running.
+            description: Contents of the `backup.yaml` to write into each copy.
+        """
 
         def can_be_listed(layout: Layout) -> bool:
             listed = _listed(snapshots, layout)
-            return all(one.path.isprintable() for one in listed) and fits(listed)  # Lists are text, names are bytes.
+            # The list is sent as text, but file names are bytes.
+            return all(one.path.isprintable() for one in listed) and fits(listed)
 
         async with places.made(self._pools.driver(pool)) as place:
             paths = await place.copy(volumes_of(name, snapshots), still)
             for path in paths if description else ():
-                await quotas.limit(path, 0)  # A copy has the limit of its origin, which may be full.
+                await quotas.limit(path, 0)  # A copy inherits the quota of its source, which may be full.
                 await _describe(path, description)
             layout = await place.split(paths, can_be_listed)
             found = await trio.to_thread.run_sync(places.seal, paths, (), layout)
@@ -110,8 +122,10 @@ class Streams:
     async def saving(
         self, pool: str, name: str, snapshots: Sequence[str], still: Still | None, description: bytes
     ) -> AsyncIterator[Callable[[Path], Awaitable[list[Subvolume]]]]:
-        """As `sealed`, for a backup: the block gets what writes the streams into a directory, each where a tarball has
-        it, and says what they are."""
+        """Take read-only copies of a container's volumes for an optimized backup.
+
+        Yields a function that writes the send streams into a directory, in the backup's layout, and returns their list.
+        """
         driver = self._pools.driver(pool)
         if isinstance(driver, Zfs):
             async with driver.copies(volumes_of(name, snapshots), still) as copies:
@@ -123,7 +137,7 @@ class Streams:
                 yield partial(_save, found)
 
     async def send(self, cargo: Cargo) -> AsyncGenerator[bytes, None]:
-        """The volumes of a container and of its snapshots."""
+        """Yield the send streams of a container and its snapshots, for another member."""
         volumes = volumes_of(cargo.name, cargo.snapshots)
         async with self._end(cargo) as end:
             sent = end.send(volumes, flat=not cargo.nested) if isinstance(end, Place) else end.send(volumes)
@@ -132,20 +146,22 @@ class Streams:
                     yield block
 
     async def receive_from_member(self, cargo: Cargo, chunks: AsyncIterator[bytes], size: str) -> None:
-        """Makes these volumes of what `send` gave on another member, which is trusted. What was made may stay when it
-        fails, for the caller to remove."""
+        """Create a container's volumes from the send streams of another member, which is trusted.
+
+        After a failure, the caller must delete any volumes that were created.
+        """
         async with self._end(cargo) as end:
             await end.receive(volumes_of(cargo.name, cargo.snapshots, size), chunks)
 
     def _end(self, cargo: Cargo) -> AbstractAsyncContextManager[Place | Sender]:
-        """What sends or receives at this end of a move."""
+        """Return a context manager for the object that sends or receives the streams on this member."""
         driver = self._pools.driver(cargo.pool)
         if driver.capabilities.subvolumes and cargo.move:
             return self.bases.renewing(cargo.pool, cargo.id, cargo.move, cargo.last)
         if driver.capabilities.subvolumes:
             return places.made(driver)
         if not isinstance(driver, Sender):
-            raise DriverError(f'The driver of storage pool "{cargo.pool}" has no streams')
+            raise DriverError(f'The driver of storage pool "{cargo.pool}" does not support optimized transfers')
         return nullcontext(driver)
 
     async def unpack(
@@ -158,9 +174,15 @@ class Streams:
         inner: Sequence[Subvolume],
         size: str,
     ) -> None:
-        """Makes the volumes of a container and of its snapshots, the oldest first, of what a plain tarball has: streams
-        of the driver `backend`, with those of the subvolumes `inner`. What was made stays when it fails, for the caller
-        to remove."""
+        """Create the volumes of a container and its snapshots from a decompressed optimized backup.
+
+        After a failure, the caller must delete any volumes that were created.
+
+        Args:
+            backend: Storage driver that produced the streams.
+            snapshots: Snapshot names, oldest first.
+            inner: Nested subvolumes that have their own streams.
+        """
         driver, volumes = self._pools.driver(pool), _by_snapshot(name, snapshots, size)
         if backend == Zfs.name:
             await _unpack_zfs(driver, tarball, {archive.stream_of(one): volume for one, volume in volumes.items()})
@@ -169,30 +191,39 @@ class Streams:
         _check(listed)
         order = {snapshot: number for number, snapshot in enumerate(volumes)}
         listed.sort(key=lambda one: order[one.snapshot])
-        if len(set(_members(listed))) < len(listed):  # Or one small stream would be received thousands of times.
-            raise DriverError("The backup names one of its streams twice")
-        # One at a time: the kernel finds the base of a difference by its UUID, and could find that of another import.
+        if len(set(_members(listed))) < len(listed):  # Otherwise one small stream could be received thousands of times.
+            raise DriverError("The backup lists the same send stream twice")
+        # One import at a time: the kernel finds the parent of an incremental stream by UUID, and could pick another
+        # import's.
         async with self._node.locks.hold(f"streams:{pool}", "import"), self._place(driver, tarball) as place:
             received = await streams.unpack(tarball, _members(listed), place.path)
             await _make_volumes(place, list(zip(listed, received, strict=True)), driver, volumes, {})
 
     async def receive_from_server(self, pool: str, name: str, sink: Sink, looks: Mapping[str, Look], size: str) -> None:
-        """Makes the volumes of a container and of its snapshots of what another server sends. `looks`: see `admit`, by
-        the names of snapshots. What was made stays when it fails, for the caller to remove."""
+        """Create the volumes of a container and its snapshots from the send streams of another server.
+
+        After a failure, the caller must delete any volumes that were created.
+
+        Args:
+            looks: Checkpoint validators by snapshot name. Checkpoints without a validator are deleted.
+        """
         driver, snapshots = self._pools.driver(pool), [one.name for one in sink.header.snapshots]
         async with self._turn(pool, sink.header.snapshots), places.made(driver) as place:
             received = await _receive(sink, name, place.path)
             await _make_volumes(place, received, driver, _by_snapshot(name, snapshots, size), looks)
 
     def _turn(self, pool: str, snapshots: Sequence[Snapshot]) -> AbstractAsyncContextManager[None]:
-        """Lets two copies of one container follow each other, for the reason that `unpack` has: LXD sends a snapshot
-        under the same UUID each time. Others do not wait: a server may take as long as it likes."""
+        """Return a lock that serializes incoming copies of the same container.
+
+        LXD sends a snapshot with the same UUID each time, so the kernel could pick the parent from the other copy.
+        Unrelated copies do not wait, because a remote server can take arbitrarily long.
+        """
         same = [(one.name, one.created_at) for one in snapshots]
         return self._node.locks.hold(f"streams:{pool}:{same}", "copy") if same else nullcontext()
 
     @asynccontextmanager
     async def _place(self, driver: Driver, tarball: Path) -> AsyncIterator[Place]:
-        """Where the streams of a tarball are received."""
+        """Yield a btrfs staging area in which to receive the streams of a backup."""
         if driver.capabilities.subvolumes:
             async with places.made(driver) as place:
                 yield place
@@ -210,11 +241,11 @@ class Streams:
 
     @property
     def _directory(self) -> Path:
-        """Where pools are that hold nothing else. Each has a directory, as if it were a member's."""
+        """Directory of the temporary btrfs staging pools. Each has a subdirectory laid out like a state directory."""
         return self._node.directory / "streams"
 
     async def finish(self) -> None:
-        """Removes the places that a daemon which died has left, and qgroups without a volume."""
+        """Remove the staging areas left by a daemon crash, and any qgroups without a volume."""
         for path in list(self._directory.glob("*")):
             with left_work(path=str(path)):
                 await _remove(path)
@@ -226,17 +257,17 @@ class Streams:
 
 
 async def _describe(path: Path, description: bytes) -> None:
-    await tree.remove(path / _DESCRIPTION)  # Whoever made the image may have put a link there.
+    await tree.remove(path / _DESCRIPTION)  # An untrusted image may have put a symlink there.
     (path / _DESCRIPTION).write_bytes(description)
 
 
 def _by_snapshot(name: str, snapshots: Sequence[str], size: str) -> dict[str, Volume]:
-    """The volumes of some snapshots by their names, and that of their container by ""."""
+    """Return the volumes of the given snapshots by name, with the container's volume under ""."""
     return dict(zip([*snapshots, ""], volumes_of(name, snapshots, size), strict=True))
 
 
 def _listed(snapshots: Sequence[str], layout: Layout = ()) -> list[Subvolume]:
-    """The streams of some snapshots and their container, as LXD lists them. Its snapshots are read-only."""
+    """Return the subvolume list for a container and its snapshots in LXD's format, where snapshots are read-only."""
     listed = []
     for snapshot, inner in zip_longest([*snapshots, ""], layout):
         listed.append(Subvolume("/", snapshot, readonly=bool(snapshot)))
@@ -245,11 +276,13 @@ def _listed(snapshots: Sequence[str], layout: Layout = ()) -> list[Subvolume]:
 
 
 def _check(listed: Sequence[Subvolume]) -> None:
-    """DriverError when a stranger lists a subvolume that lies in none of the volumes."""
+    """Raise DriverError if an untrusted subvolume list has an invalid path or refers to an unknown volume."""
     volumes = {one.snapshot for one in listed if one.path == "/"}
     for one in listed:
         if one.path != "/" and not (one.snapshot in volumes and nesting.is_path(one.path)):
-            raise DriverError(f"No subvolume can lie at {one.path[:100]!r} in the container or in its snapshots")
+            raise DriverError(
+                f"Invalid subvolume path {one.path[:100]!r}: it is not inside the container or one of its snapshots"
+            )
 
 
 def _members(listed: Sequence[Subvolume]) -> list[str]:
@@ -257,7 +290,10 @@ def _members(listed: Sequence[Subvolume]) -> list[str]:
 
 
 def _can_be_files(listed: list[Subvolume]) -> bool:
-    """Whether each stream gets a name of its own in a tarball: LXD gives /a-/b and /a/-b the same."""
+    """Return whether the streams fit in a backup tarball with unique file names of acceptable length.
+
+    LXD's naming scheme gives /a-/b and /a/-b the same file name.
+    """
     members = set(_members(listed))
     is_short = all(len(Path(member).name.encode()) <= _LONGEST_NAME for member in members)
     return is_short and len(members) == len(listed) <= _MOST_FILES
@@ -277,8 +313,8 @@ async def _save_zfs(driver: Zfs, copies: Sequence[Volume], listed: list[Subvolum
 async def _unpack_zfs(driver: Driver, tarball: Path, volumes: Mapping[str, Volume]) -> None:
     if not isinstance(driver, Zfs):
         raise DriverError(
-            f'The backup has streams of ZFS, and storage pool "{driver.pool}" is not on ZFS: name one that is with '
-            "--storage, or export the container again without --optimized-storage"
+            f'The backup contains ZFS send streams, but storage pool "{driver.pool}" is not a ZFS pool. '
+            "Select a ZFS pool with --storage, or export the container again without --optimized-storage"
         )
     await driver.unpack(tarball, volumes)
     for volume in volumes.values():
@@ -296,7 +332,7 @@ async def _remove(directory: Path) -> None:
 
 
 async def _receive(sink: Sink, name: str, place: Path) -> list[tuple[Subvolume, Path]]:
-    """Takes all streams of a container in; returns what each is, and where it lies in `place`."""
+    """Receive all send streams of a container into `place`, and return each subvolume with its path."""
     sent = await sink.subvolumes()
     _check(sent)
     names = [f"{name}/{one.snapshot}".rstrip("/") for one in sent]
@@ -306,7 +342,7 @@ async def _receive(sink: Sink, name: str, place: Path) -> list[tuple[Subvolume, 
 
 
 async def _complete(volume: Path) -> None:
-    """A `backup.yaml` says what was: what is was heard from who sends it."""
+    """Remove `backup.yaml` from a received volume. It is outdated by the metadata that the sender supplied."""
     await tree.remove(volume / _DESCRIPTION)
 
 
@@ -317,8 +353,11 @@ async def _make_volumes(
     volumes: Mapping[str, Volume],
     looks: Mapping[str, Look],
 ) -> None:
-    """Makes volumes of the subvolumes at some paths in a place. Each is put together there, and then copied as any
-    other: what lies in it becomes directories where the driver has no subvolumes, or not so many."""
+    """Create volumes from the subvolumes received in a staging area.
+
+    Each volume is assembled there and then copied. Nested subvolumes become directories if the driver supports none or
+    not that many.
+    """
     parts: dict[str, dict[Inner, Path]] = {snapshot: {} for snapshot in volumes}
     wholes = {one.snapshot: path for one, path in received if one.path == "/"}
     for one, path in received:

@@ -1,7 +1,8 @@
-"""Custom volumes that are made of others, with their snapshots: copied, moved, or refreshed.
+"""Copy, move and refresh custom volumes together with their snapshots.
 
-Owns that what comes is whole before it counts. A refresh first brings the new files as a snapshot that no client sees,
-and then restores that. Refuses to know how data come from another server (`volume_migrations.py`)."""
+New data becomes visible only once it is complete. A refresh first receives the new files as a hidden snapshot, and then
+restores that snapshot.
+"""
 
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -26,34 +27,48 @@ from lxdnode.node.storage.volumes import Volumes
 from lxdnode.node.store.documents import Draft, View
 
 MOVE = "move to another pool"
-"""The work during which no container gets a volume: what it wrote would not be in the copy."""
+"""Lock action during which a volume cannot be attached to a container, because its writes would be missed by the copy.
+"""
 
 
 @dataclass(frozen=True)
 class Source:
-    """What is copied of a volume of this member (its `id`): one `snapshot` by name, or the volume, with its snapshots
-    or `alone`."""
+    """The source of a custom volume copy on this member.
+
+    Attributes:
+        id: ID of the volume.
+        snapshot: Name of a snapshot to copy instead of the volume itself.
+        alone: Copy the volume without its snapshots.
+    """
 
     id: str
     snapshot: str = ""
     alone: bool = False
 
     def volume(self, view: View) -> HostVolume:
-        """What becomes the new volume. NotFound."""
+        """Return the driver volume to copy from.
+
+        Raises:
+            NotFound: The volume or snapshot does not exist.
+        """
         if not self.snapshot:
             return on_host(volume_rules.locate(view, self.id)[1])
         id, snapshot = snapshot_rules.find(view, self.id, self.snapshot)
         return snapshot_on_host(id, snapshot.config)
 
     def snapshots(self, view: View) -> dict[str, VolumeSnapshot]:
-        """Those that come along, by id, the oldest first."""
+        """Return the snapshots to copy with the volume, by ID, oldest first."""
         return {} if self.snapshot or self.alone else snapshot_rules.all_of(view, self.id)
 
 
 @dataclass(frozen=True)
 class Target:
-    """What is to be made in a `pool` of this member. With `refresh`, a volume that bears the name already gets the
-    files instead. It gets the source's list of snapshots as well, unless it is to get the files `alone`."""
+    """The target of a custom volume copy, in a pool on this member.
+
+    Attributes:
+        refresh: If set, an existing volume of that name is refreshed. The callable checks that it is not in use.
+        alone: Refresh only the files, and do not synchronize the list of snapshots.
+    """
 
     pool: str
     volume: Volume
@@ -64,8 +79,13 @@ class Target:
 
 @dataclass(frozen=True)
 class Content:
-    """What comes. `fill(driver, snapshots, volume)` makes the data of those `snapshots` that it is given by name, and
-    of the volume, which is not left when that fails. `has_dates`: the source has told when they were made."""
+    """The data for a new or refreshed custom volume.
+
+    Attributes:
+        fill: Creates the data, given the driver, the required snapshots by name, and the volume. It leaves no volume
+            behind on failure.
+        has_dates: The source has supplied the creation times of the snapshots.
+    """
 
     snapshots: Sequence[VolumeSnapshot]
     fill: Callable[[Driver, Mapping[str, HostVolume], HostVolume], Awaitable[None]]
@@ -73,7 +93,7 @@ class Content:
 
 
 class VolumeCopies:
-    """Methods raise NodeError, or DriverError with the host's words."""
+    """Copies, moves and refreshes custom volumes. Methods raise NodeError, or DriverError if a host operation fails."""
 
     def __init__(self, node: Node, pools: Pools, volumes: Volumes) -> None:
         self._node = node
@@ -82,36 +102,41 @@ class VolumeCopies:
         self._snapshots = volumes.snapshots
 
     def source(self, pool: str, name: str, alone: bool) -> Source:
-        """The volume or snapshot (`VOLUME/SNAP`) of a name on this member."""
+        """Resolve a volume name or `VOLUME/SNAPSHOT` on this member to a copy source."""
         view = self._node.store.view()
         name, _, snapshot = name.partition("/")
         holders = volume_rules.holders(view, view.named(POOLS, pool)[0], name)
         if not holders:
             raise NotFound(f"Volume '{name}' not found")
         if self._node.member not in holders:
-            raise NotImplementedHere(f"Volume {name} is on another member: name that with --target, or migrate it")
+            raise NotImplementedHere(
+                f"Volume {name} is on another member: select that member with --target, or migrate the volume"
+            )
         return Source(holders[self._node.member], snapshot, alone)
 
     def refreshed(self, target: Target) -> str | None:
-        """The id of the volume that is to be refreshed, if there is one."""
+        """Return the ID of the existing volume to refresh, or None if a new volume is to be created."""
         disk = {"pool": target.pool, "source": target.volume.name}
         return volume_rules.find(self._node.store.view(), disk, self._node.member) if target.refresh else None
 
     async def copy(self, source: Source, target: Target) -> None:
-        """Copies within this member. The copy has the source's keys where they fit, and those that are asked for."""
+        """Copy a custom volume within this member. The copy gets the source's applicable keys plus the requested ones."""
         old = self.refreshed(target)
         if old == source.id:
             raise Invalid(f"Volume '{target.volume.name}' cannot be refreshed from itself: restore a snapshot of it")
         async with AsyncExitStack() as stack:
-            for id in sorted(filter(None, (source.id, old))):  # In one order, or two refreshes wait for each other.
+            for id in sorted(filter(None, (source.id, old))):  # Lock in a fixed order, or two refreshes could deadlock.
                 with interruptible():
                     await stack.enter_async_context(self._snapshots.held(id, "copy"))
             target, content = self._configured(target, source), self._content(source)
             await (self.refresh(old, target, content) if old else self.make(target, content))
 
     async def move(self, id: str, pool: str, name: str, author: str) -> None:
-        """Moves a volume into another pool. One change of the documents gives its users to the copy and marks it for
-        deletion: a daemon that dies before or after leaves one volume, not two."""
+        """Move a custom volume to another pool.
+
+        One transaction switches its users to the copy and marks the original for deletion, so a crash at any point
+        leaves exactly one volume.
+        """
         async with self._snapshots.held(id, MOVE) as (origin, old):
             volume_rules.check_renamable(self._node.store.view(), origin.pool, old)
 
@@ -123,14 +148,17 @@ class VolumeCopies:
         await self._volumes.reconcile(id)
 
     def _configured(self, target: Target, source: Source) -> Target:
-        """`lxc` asks for all keys that the source has. Of these, what the new pool does not take is left out."""
+        """Return the target with its configuration merged from the source.
+
+        `lxc` requests all keys of the source, so those that the new pool does not support are dropped.
+        """
         view = self._node.store.view()
         origin = msgspec.structs.replace(volume_rules.locate(view, source.id)[1], config=source.volume(view).config)
         config, driver = origin.config, origin.keys_of(self._pools.driver(target.pool).name)
         known, asked = keys.known_volume_keys(driver, config), target.volume.config
         wanted = {key: value for key, value in asked.items() if key in known or config.get(key) != value}
         whole = filled(snapshot_rules.with_maps(keys.fitting_volume_keys(driver, config) | wanted, config))
-        if origin.is_mapped and target.volume.prefix:  # One of an earlier version is so without the key.
+        if origin.is_mapped and target.volume.prefix:  # Volumes from earlier versions are ID-mapped without the key.
             whole.setdefault(keys.SHIFTED, "true")
         volume_rules.check_not_shrunk(origin, whole)
         volume = msgspec.structs.replace(target.volume, config=whole, content_type=origin.content_type)
@@ -148,7 +176,7 @@ class VolumeCopies:
         return Content(list(found.values()), fill)
 
     async def make(self, target: Target, content: Content, also: Callable[[Draft], None] = lambda draft: None) -> None:
-        """Makes a new volume. `also` is written with its confirmation."""
+        """Create a new volume from `content`. `also` runs in the transaction that marks it as created."""
         gained = self._fitting(target, content.snapshots)
 
         async def make(driver: Driver, id: str) -> None:
@@ -156,7 +184,7 @@ class VolumeCopies:
             try:
                 await content.fill(driver, _on_host(gained, target.volume), on_host(target.volume))
                 point_of_no_return()
-            except OperationCancelled:  # Unlike a failure, it can come when the volume is complete.
+            except OperationCancelled:  # Unlike a failure, cancellation can arrive after the volume is complete.
                 await driver.delete_volume(on_host(target.volume))
                 raise
 
@@ -167,8 +195,11 @@ class VolumeCopies:
         await self._volumes.make(target.pool, target.volume, target.author, make, confirm)
 
     async def refresh(self, id: str, target: Target, content: Content) -> None:
-        """Refreshes a volume that the caller holds. Its keys stay. Snapshots are compared by name and date: `snap0` is
-        given again when all have expired."""
+        """Replace the files of an existing volume, keeping its configuration. The caller must hold its lock.
+
+        Snapshots are matched by name and creation time, because names like `snap0` are reused after all snapshots
+        expire.
+        """
 
         def mark(snapshot: VolumeSnapshot) -> tuple[str, int]:
             return snapshot.name, int(snapshot.created_at) if content.has_dates and not target.alone else 0
@@ -178,12 +209,15 @@ class VolumeCopies:
         view, stage = self._node.store.view(), str(uuid.uuid4())
         volume = volume_rules.locate(view, id)[1]
         if volume.content_type != (kind := target.volume.content_type):
-            raise Invalid(f"The source has the content type {kind}, and '{volume.name}' has not: copy to a new name")
+            raise Invalid(
+                f"Cannot refresh volume '{volume.name}': its content type differs from the source's ({kind}). "
+                "Copy to a new name"
+            )
         there = {mark(snapshot): one for one, snapshot in snapshot_rules.all_of(view, id).items()}
         gained = self._fitting(target, (snapshot for snapshot in content.snapshots if mark(snapshot) not in there))
         lost = [] if target.alone else [there[one] for one in there.keys() - map(mark, content.snapshots)]
         async with Undo() as undo:
-            undo.add("remove what has come", self._snapshots.tidy, id)
+            undo.add("delete the received snapshots", self._snapshots.tidy, id)
             staged = VolumeSnapshot(name="", config=target.volume.config)
             await self._snapshots.reserve(id, gained | {stage: staged}, target.author)
             driver = self._pools.driver(target.pool)
@@ -193,14 +227,17 @@ class VolumeCopies:
         await self._snapshots.tidy(id)
 
     def _fitting(self, target: Target, snapshots: Iterable[VolumeSnapshot]) -> dict[str, VolumeSnapshot]:
-        """Snapshots with the keys that their new pool takes, by new ids."""
+        """Return the snapshots under new IDs, with only the keys that the target pool supports."""
         driver = target.volume.keys_of(self._pools.driver(target.pool).name)
         kept = (msgspec.structs.replace(one, config=keys.known_volume_keys(driver, one.config)) for one in snapshots)
         return {str(uuid.uuid4()): snapshot for snapshot in kept}
 
 
 def _on_host(snapshots: Mapping[str, VolumeSnapshot], volume: Volume) -> dict[str, HostVolume]:
-    """By name. They are made with the keys of their volume, but for the size: another server may have chosen their
-    own, mount options among them."""
+    """Return the driver volumes for new snapshots, by name.
+
+    They use their volume's configuration except for `size`. Their own keys, including mount options, may come from an
+    untrusted server.
+    """
     sizes = {id: filled({"size": snapshot.config.get("size", "")}) for id, snapshot in snapshots.items()}
     return {snapshot.name: snapshot_on_host(id, volume.config | sizes[id]) for id, snapshot in snapshots.items()}

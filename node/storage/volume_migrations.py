@@ -1,7 +1,8 @@
-"""Custom volumes that go to another server or member, or come from one, with their snapshots (spec/migration.md 7).
+"""Migrate custom volumes and their snapshots to and from other servers or cluster members.
 
-Owns what is believed of the other side. Each snapshot is received over the one before it, so that only what differs
-travels, and they share their data where the pool can."""
+Metadata from the sender is validated before use. Each snapshot is received on top of the previous one, so only the
+differences are transferred, and snapshots share data if the pool supports it.
+"""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -30,13 +31,14 @@ from lxdnode.node.storage.volume_snapshots import VolumeSnapshots
 
 logger = structlog.get_logger(__name__)
 _APART = 1e-4
-"""Seconds between snapshots that come with the same date, or with none: their dates keep their order."""
+"""Seconds added between snapshots that arrive with equal or missing creation times, to preserve their order."""
 _ROOM = 2
-"""How many times its size a volume on btrfs may take while it comes: rsync writes a file beside the one of before."""
+"""Quota of a btrfs volume during a transfer, as a multiple of its size. rsync writes each new file next to the old one.
+"""
 
 
 class VolumeMigrations:
-    """Methods raise NodeError, or DriverError with the host's words."""
+    """Sends and receives custom volumes. Methods raise NodeError, or DriverError if a host operation fails."""
 
     def __init__(self, node: Node, snapshots: VolumeSnapshots, copies: VolumeCopies) -> None:
         self._node = node
@@ -44,7 +46,7 @@ class VolumeMigrations:
         self._copies = copies
 
     async def send(self, source: Source, sockets: Named, report: Report) -> None:
-        """Sends a volume to who is at the other end of `sockets`, used or not."""
+        """Send a custom volume to the migration sink connected to `sockets`, even if the volume is in use."""
         await connected(sockets)
         async with self._snapshots.held(source.id, "migrate") as (driver, volume), AsyncExitStack() as stack:
             view = self._node.store.view()
@@ -57,7 +59,7 @@ class VolumeMigrations:
             await send(sockets, header, items, report)
 
     async def receive(self, target: Target, sockets: Named, report: Report) -> None:
-        """Makes or refreshes a volume by what comes over `sockets`. Nothing has changed when that breaks off."""
+        """Create or refresh a custom volume from an incoming migration. An interrupted transfer changes nothing."""
         sink = Sink(sockets, report)
         try:
             await self._receive(target, sink)
@@ -74,7 +76,8 @@ class VolumeMigrations:
         old = self._copies.refreshed(target)
         if (old or snapshots) and "delete" not in header.features and not target.volume.is_block:
             raise NodeError(
-                "The other server cannot say which files were deleted: copy the volume alone, to a new name"
+                "The source server cannot transfer file deletions (no rsync delete feature): copy the volume "
+                "without its snapshots, to a new name"
             )
         sizes = {one.name: one.config.get("size", "") for one in snapshots}
         if old is None:
@@ -82,10 +85,11 @@ class VolumeMigrations:
             await self._copies.make(target, Content(snapshots, fill))
             return
         async with self._snapshots.held(old, "refresh") as (_driver, volume):
-            # The files of a larger source would come with its snapshots, and stay in a volume that is too small.
+            # Otherwise the files of a larger source would arrive with its snapshots and remain in a volume that is too
+            # small.
             fits = 0 < parse_size(target.volume.config.get("size", "")) <= parse_size(volume.config.get("size", ""))
             fill = partial(_fill, sink, target.volume, on_host(volume), sizes if fits else {})
-            has_dates = all(one.created_at for one in header.snapshots)  # LXD 5.0 tells none.
+            has_dates = all(one.created_at for one in header.snapshots)  # LXD 5.0 sends no creation times.
             await self._copies.refresh(old, target, Content(snapshots, fill, has_dates))
 
 
@@ -98,8 +102,13 @@ async def _fill(
     snapshots: Mapping[str, HostVolume],
     volume: HostVolume,
 ) -> None:
-    """See `Content`. `asked`: the volume as the request has it. `old`: the one that is refreshed, whose files need
-    not come again. `sizes`: by name, those of the snapshots that need not fit into the size of now."""
+    """Receive the data of a custom volume and its snapshots from a migration sink.
+
+    Args:
+        asked: The volume as specified in the request.
+        old: The volume being refreshed, whose files do not need to be transferred again.
+        sizes: Sizes, by name, of the snapshots that may exceed the volume's current size.
+    """
     size = volume.config.get("size", "")
     is_limited = driver.capabilities.subvolumes and not asked.is_block
 
@@ -115,7 +124,7 @@ async def _fill(
                     await sink.fill(path, label)
             await tree.sync(path)
 
-    # First: the source does not wait for a large copy.
+    # Respond first: the source would not wait for a long local copy.
     await sink.answer(is_block=asked.is_block, only=snapshots if old else None)
     async with Undo() as undo:
         await (driver.copy_volume(old, volume) if old else driver.create_volume(volume))
@@ -129,23 +138,32 @@ async def _fill(
 
 
 async def _leave_room(driver: Driver, volume: HostVolume, size: int) -> None:
-    """Lets files of `size` bytes come, 0 for any, over those of the snapshot before, which may be far larger."""
+    """Set a quota that admits `size` bytes, or any amount if 0, on top of the previous snapshot's files.
+
+    The previous snapshot may be much larger than `size`.
+    """
     used = await driver.usage(volume) or 0
     await driver.set_quota(volume, size and max(_ROOM * size, used + size))
 
 
 def _known(target: Target, driver: str) -> Target:
-    """Without the keys that only other drivers or newer servers have, as LXD takes it: the client sends all that the
-    source has."""
+    """Return the target without keys that only other drivers or newer servers support.
+
+    LXD drops them too, because the client sends all keys of the source.
+    """
     volume = target.volume
     known = _checked(driver, volume.config, f"Volume {volume.name}")
     if left_out := sorted(key for key, value in volume.config.items() if known.get(key) != value):
-        logger.warning("keys of a volume are left out, or parts of them", volume=volume.name, keys=left_out)
+        logger.warning("dropping unsupported or unsafe volume configuration", volume=volume.name, keys=left_out)
     return replace(target, volume=msgspec.structs.replace(volume, config=known))
 
 
 def _checked(driver: str, config: Mapping[str, str], owner: str) -> dict[str, str]:
-    """The keys that a driver knows, as far as they are harmless. NodeError for a value that one cannot have."""
+    """Return the safe configuration keys that a storage driver supports.
+
+    Raises:
+        NodeError: A key has an invalid value.
+    """
     known = keys.harmless(keys.known_volume_keys(driver, config))
     try:
         keys.check_volume(driver, known)
@@ -160,9 +178,13 @@ def _message(snapshot: VolumeSnapshot) -> Snapshot:
 
 
 def _records(messages: Sequence[Snapshot], driver: str) -> list[VolumeSnapshot]:
-    """NodeError for names and values that no snapshot can have."""
+    """Convert the snapshot messages of a migration into records.
+
+    Raises:
+        NodeError: A snapshot has an invalid or duplicate name, or an invalid configuration value.
+    """
     if len({one.name for one in messages}) != len(messages):
-        raise NodeError("The other server sends two snapshots of the same name")
+        raise NodeError("The source server sent two snapshots with the same name")
     records, now, made = [], time.time(), 0.0
     for one in messages:
         snapshot_rules.check_name(one.name)

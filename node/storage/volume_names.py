@@ -1,7 +1,9 @@
-"""Which custom volume may have its data under a name. Who fails on a name removes what lies there as its own.
+"""Reserve the names of custom volumes.
 
-Owns that a name leads to one volume among all members that see the pool, and that a rename holds the new name before
-the data take it: the volume has two names meanwhile. Refuses to touch data. No request finds a volume by these."""
+A name refers to only one volume among the members that see the pool, because a failed operation deletes whatever is
+stored under its name. A rename reserves the new name before the data is renamed, so the volume briefly has two names.
+API requests cannot look up a volume by a reserved name.
+"""
 
 import msgspec
 
@@ -12,12 +14,17 @@ from lxdnode.node.storage.records import PREFIX, VOLUMES, Pool, Volume, names_of
 from lxdnode.node.store.documents import NAMES, Draft, View, names_group
 
 _WAITING = "waiting-volume"
-"""A kind of names: from the id of a volume to the name that is promised to it."""
+"""Name index from a volume's ID to the new name that is reserved for it."""
 
 
 def take(draft: Draft, pool: tuple[str, Pool], id: str, volume: Volume, taken: str) -> None:
-    """Gives the volume of an id the name that its record has. AlreadyExists with the words `taken`; NodeError when it
-    would lie where another one does: `default_NAME` of an earlier version, and NAME."""
+    """Register a volume's name in the name index.
+
+    Raises:
+        AlreadyExists: The name is in use. The message is `taken`.
+        NodeError: The volume would have the same path as another one, as with NAME and a `default_NAME` from an earlier
+            version.
+    """
     pool_id, record = pool
     is_shared = volume.kind == "custom" and registry.find(record.driver).is_shared
     members = {volume.member, *(map(int, draft.documents(MEMBERS.name, "")) if is_shared else ())}
@@ -28,29 +35,36 @@ def take(draft: Draft, pool: tuple[str, Pool], id: str, volume: Volume, taken: s
             raise AlreadyExists(taken)
         other = draft.get(VOLUMES, found, pool_id) if (found := draft.find(kind, alike)) and found != id else None
         if other and other.prefix + alike == volume.prefix + volume.name:
-            raise NodeError(f'Volume "{alike}" lies where "{volume.name}" would: choose another name')
+            raise NodeError(
+                f'Volume "{volume.name}" would use the same path as existing volume "{alike}". Choose another name'
+            )
     draft.name(names_of(pool_id, volume), volume.name, id)
 
 
 def promise(draft: Draft, pool: tuple[str, Pool], id: str, renamed: Volume) -> None:
-    """Keeps a name for a volume beside the one that it has, instead of any other. Raises as `take`."""
+    """Reserve a new name for a volume that is being renamed, replacing any previous reservation.
+
+    Raises:
+        AlreadyExists: The name is in use.
+        NodeError: The name would give the volume the same path as another one.
+    """
     release(draft, pool[0], id)
     take(draft, pool, id, renamed, f"Name '{renamed.name}' already in use")
     draft.name(_WAITING, id, renamed.name)
 
 
 def release(draft: Draft, pool_id: str, id: str) -> None:
-    """Frees the name that is promised to a volume; nothing when there is none."""
+    """Release the name that is reserved for a volume, if any."""
     if (name := draft.find(_WAITING, id)) and (volume := draft.get(VOLUMES, id, pool_id)):
         draft.unname(names_of(pool_id, volume), name)
         draft.unname(_WAITING, id)
 
 
 def is_promised(view: View, name: str) -> bool:
-    """Whether a volume is about to lie under a name, as its pool has it."""
+    """Return whether an on-host volume name, with or without its prefix, is reserved for a rename."""
     return any(name in (one.id, PREFIX + one.id) for _id, one in view.all(NAMES, names_group(_WAITING)))
 
 
 def waiting(view: View) -> set[str]:
-    """The ids of the volumes to which a name is promised."""
+    """Return the IDs of the volumes that have a name reservation."""
     return set(view.documents(NAMES.name, names_group(_WAITING)))

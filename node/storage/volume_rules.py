@@ -1,5 +1,4 @@
-"""What may be written about volumes that have documents of their own: custom ones, and unpacked images
-(spec/storage.md 5, spec/rest.md 9.2)."""
+"""Queries, validation and transaction functions for custom volume and image volume records."""
 
 import re
 import uuid
@@ -34,7 +33,7 @@ from lxdnode.node.store.documents import Draft, View
 
 
 def check_type(kind: str) -> VolumeKind:
-    """The type in a request. Invalid with LXD's words."""
+    """Return the volume type from a request, or raise Invalid if it is unknown."""
     try:
         found: VolumeKind = msgspec.convert(kind, VolumeKind)
     except msgspec.ValidationError:
@@ -43,22 +42,22 @@ def check_type(kind: str) -> VolumeKind:
 
 
 def check_content_type(kind: str) -> ContentType:
-    """That in a request, which may be empty. Invalid."""
+    """Return the content type from a request, defaulting to `filesystem`, or raise Invalid if it is unknown."""
     try:
         found: ContentType = msgspec.convert(kind or "filesystem", ContentType)
     except msgspec.ValidationError:
-        raise Invalid(f'Invalid volume content type name "{kind}": give filesystem or block') from None
+        raise Invalid(f'Invalid volume content type name "{kind}": use filesystem or block') from None
     return found
 
 
 def check_new(kind: str, name: str) -> None:
-    """Refuses what cannot become a custom volume. Invalid with LXD's words."""
+    """Raise Invalid unless a type and name are acceptable for a new custom volume."""
     if not name:
         raise Invalid("No name provided")
     if "/" in name or name in (".", ".."):
         raise Invalid("Storage volume names may not contain slashes")
     if re.fullmatch(r"\..*\.(fresh|before)", name):
-        raise Invalid(f"Restores use the name {name!r} for themselves: choose another one")
+        raise Invalid(f"The volume name {name!r} is reserved for snapshot restores: choose another name")
     if not kind:
         raise Invalid("You must provide a storage volume type of the storage volume")
     if kind != "custom":
@@ -66,25 +65,29 @@ def check_new(kind: str, name: str) -> None:
 
 
 def all_volumes(view: View, pool_id: str) -> Iterator[tuple[str, Volume]]:
-    """(id, record) of the volumes of a pool that are ready, on all members."""
+    """Return (ID, record) for each fully created volume of a pool, on all members."""
     return ((id, volume) for id, volume in view.all(VOLUMES, pool_id) if volume.phase == "created")
 
 
 def holders(view: View, pool_id: str, name: str, kind: VolumeKind = "custom") -> dict[int, str]:
-    """Member number -> id of the volumes with that name."""
+    """Return the IDs of the volumes with the given name and type in a pool, by member ID."""
     found = all_volumes(view, pool_id)
     return {volume.member: id for id, volume in found if (volume.kind, volume.name) == (kind, name)}
 
 
 def find(view: View, disk: Mapping[str, str], member: int) -> str | None:
-    """The id of the volume of a disk on a member, or None."""
+    """Return the ID of the custom volume that a disk device refers to on a member, or None."""
     pool_id = view.find(KIND, disk["pool"])
     name = disk["source"].removeprefix("custom/")
     return None if pool_id is None else holders(view, pool_id, name).get(member)
 
 
 def locate(view: View, id: str) -> tuple[str, Volume]:
-    """(name of its pool, record) of a volume. NotFound."""
+    """Return (pool name, record) of a volume, given its ID.
+
+    Raises:
+        NotFound: There is no such volume.
+    """
     for pool_id, pool in view.all(POOLS):
         if (volume := view.get(VOLUMES, id, pool_id)) is not None:
             return pool.name, volume
@@ -92,15 +95,19 @@ def locate(view: View, id: str) -> tuple[str, Volume]:
 
 
 def locate_own(view: View, id: str, member: int) -> tuple[str, Volume]:
-    """As `locate`, for work on its files. NotFound also when it is being deleted, or another member has taken it."""
+    """Return (pool name, record) of a volume that a member may operate on.
+
+    Raises:
+        NotFound: The volume does not exist, is being deleted or belongs to another member.
+    """
     pool, volume = locate(view, id)
     if volume.member != member or volume.phase == "deleting":
-        raise NotFound(f"Volume '{volume.name}' has left this member meanwhile")
+        raise NotFound(f"Volume '{volume.name}' is no longer on this member")
     return pool, volume
 
 
 def root_volumes(view: View, pool: str) -> Iterator[Volume]:
-    """The root volumes of containers, and of their snapshots as `CT/SNAP`, in a pool on all members."""
+    """Yield volume records for the containers and `CONTAINER/SNAPSHOT` snapshots in a pool, on all members."""
     for id, container in view.all(CONTAINERS):
         if container.pool == pool:
             volume = Volume(name=container.name, member=container.member, kind="container")
@@ -111,7 +118,7 @@ def root_volumes(view: View, pool: str) -> Iterator[Volume]:
 
 
 def of_member(view: View, pool: str, member: int) -> Iterator[HostVolume]:
-    """The volumes that a member has in a pool, those of containers and snapshots included."""
+    """Yield all driver volumes that a member has in a pool, including those of containers and snapshots."""
     yield from (on_host(volume) for volume in root_volumes(view, pool) if volume.member == member)
     for id, volume in all_volumes(view, view.find(KIND, pool) or ""):
         if volume.member == member:
@@ -119,22 +126,28 @@ def of_member(view: View, pool: str, member: int) -> Iterator[HostVolume]:
 
 
 def with_snapshots(view: View, id: str, volume: Volume) -> list[HostVolume]:
-    """A volume and its snapshots, whatever their phase."""
+    """Return the driver volumes of a volume and of its snapshots in any phase."""
     return [on_host(volume), *(snapshot_on_host(one) for one, _ in view.all(VOLUME_SNAPSHOTS, id))]
 
 
 def _owner_url(name: str) -> str:
-    """Where the container or snapshot of a root volume is read."""
+    """Return the API URL of the container or snapshot that owns a root volume."""
     container, _, snapshot = name.partition("/")
     return f"/1.0/containers/{container}" + (f"/snapshots/{quote(snapshot, safe='')}" if snapshot else "")
 
 
 def reserve(draft: Draft, pool_id: str, pool: Pool, fresh: Volume) -> str:
-    """Takes the name for a volume that is made next; returns its id. NodeError with LXD's words."""
+    """Validate a new volume, insert it in the `pending` phase and return its ID.
+
+    Raises:
+        NodeError: The pool is not ready, the configuration is invalid or the name is in use.
+    """
     if pool.phase not in ("creating", "created"):
         raise NodeError(f'storage pool "{pool.name}" is not ready: its state is {pool.phase}')
     if fresh.is_block and pool.driver not in block.DRIVERS:
-        raise Invalid(f'Block volumes need a pool on {" or ".join(block.DRIVERS)}: "{pool.name}" is on {pool.driver}')
+        raise Invalid(
+            f'Block volumes require a pool with driver {" or ".join(block.DRIVERS)}: "{pool.name}" uses {pool.driver}'
+        )
     try:
         keys.check_volume(fresh.keys_of(pool.driver), fresh.config)
     except InvalidKey as error:
@@ -149,7 +162,11 @@ def reserve(draft: Draft, pool_id: str, pool: Pool, fresh: Volume) -> str:
 
 
 def confirm(draft: Draft, pool_id: str, id: str) -> None:
-    """Makes a pending volume a created one. NotFound when it was given up meanwhile, or its image deleted."""
+    """Mark a pending volume as created.
+
+    Raises:
+        NotFound: The creation was aborted, or the volume's image was deleted.
+    """
     volume = get(draft, pool_id, id)
     if volume.kind == "image":
         image_rules.find(draft, volume.name)
@@ -157,9 +174,14 @@ def confirm(draft: Draft, pool_id: str, id: str) -> None:
 
 
 def replace(draft: Draft, pool: tuple[str, Pool], id: str, description: str, config: Mapping[str, str]) -> None:
-    """Gives a volume another configuration. Invalid for wrong keys, NodeError for those that cannot change.
+    """Replace a volume's description and configuration.
 
-    What says how the files are on the disk stays when it is left out: they would be shifted twice."""
+    The on-disk ID map keys are kept if omitted, because the files would otherwise be shifted twice.
+
+    Raises:
+        Invalid: A key is invalid.
+        NodeError: A key cannot be changed.
+    """
     pool_id, record = pool
     volume = get(draft, pool_id, id)
     new = {key: volume.config[key] for key in keys.MAPS if key in volume.config} | filled(config)
@@ -171,9 +193,13 @@ def replace(draft: Draft, pool: tuple[str, Pool], id: str, description: str, con
 
 
 def replace_root(draft: Draft, pool: Pool, name: str, description: str, config: Mapping[str, str]) -> None:
-    """Gives the root volume of a container another configuration, as `replace`. NotFound."""
+    """Replace the description and configuration of a container's root volume.
+
+    Raises:
+        NotFound: The pool has no such container.
+    """
     if "/" in name:
-        raise Invalid("The volume of a snapshot keeps its configuration")
+        raise Invalid("The configuration of a snapshot's volume cannot be changed")
     id = draft.find(CONTAINER, name)
     container = draft.get(CONTAINERS, id) if id else None
     if id is None or container is None or container.pool != pool.name:
@@ -188,8 +214,8 @@ def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
     changed = {key for key in volume.config.keys() | new.keys() if volume.config.get(key) != new.get(key)}
     if volume.kind == "container" and "size" in changed:
         raise NodeError(
-            f'The [size] properties cannot be changed for "{driver}" storage volumes of containers: the root disk says '
-            f"it (lxc config device set {volume.name} root size=...)"
+            f'The [size] properties cannot be changed for "{driver}" storage volumes of containers: set the '
+            f"size on the root disk device (lxc config device set {volume.name} root size=...)"
         )
     if volume.kind != "custom" and (wrong := sorted(new.keys() & keys.CUSTOM)):
         raise Invalid(f"the key {wrong[0]} can be used with custom storage volumes only")
@@ -203,19 +229,22 @@ def _check_change(driver: str, volume: Volume, new: Mapping[str, str]) -> None:
 
 
 def check_not_shrunk(volume: Volume, new: Mapping[str, str]) -> None:
-    """Invalid when some keys would make the disk of a block volume smaller."""
+    """Raise Invalid if a new configuration would shrink a block volume."""
     if volume.is_block and block.size_of(new) < (size := block.size_of(volume.config)):
         raise Invalid(f'Block volumes cannot be shrunk: "{volume.name}" has {size} bytes')
 
 
 def check_mountable(volume: Volume) -> None:
-    """Invalid for a volume that no container can have as a disk."""
+    """Raise Invalid for a block volume, which cannot be attached to a container."""
     if volume.is_block:
         raise Invalid(f'Custom block volumes cannot be used on containers: "{volume.name}" has no file system')
 
 
 def check_disk(view: View, disk: Mapping[str, str]) -> None:
-    """Invalid when a device names a volume that it can have on no member. One that is not there may still come."""
+    """Raise Invalid if a disk device refers to a volume that is a block volume on every member that has it.
+
+    A volume that does not exist yet is accepted.
+    """
     pool_id = view.find(KIND, disk["pool"]) or ""
     found = [get(view, pool_id, id) for id in holders(view, pool_id, disk["source"].removeprefix("custom/")).values()]
     if found and all(volume.is_block for volume in found):
@@ -223,14 +252,14 @@ def check_disk(view: View, disk: Mapping[str, str]) -> None:
 
 
 def note_map(draft: Draft, id: str, disk: str) -> None:
-    """Writes which map a volume's files are shifted by."""
+    """Record the ID map by which a volume's files are shifted on disk."""
     pool, volume = locate(draft, id)
     config = volume.config | dict.fromkeys(keys.MAPS, disk)
     draft.put(VOLUMES, id, msgspec.structs.replace(volume, config=config), str(draft.find(KIND, pool)))
 
 
 def rename(draft: Draft, pool: tuple[str, Pool], id: str, name: str) -> None:
-    """Gives a volume another name, in the devices that name it too."""
+    """Rename a volume record and update the disk devices that refer to it."""
     pool_id, record = pool
     volume = get(draft, pool_id, id)
     check_new("custom", name)
@@ -244,7 +273,11 @@ def rename(draft: Draft, pool: tuple[str, Pool], id: str, name: str) -> None:
 
 
 def change_member(draft: Draft, pool_id: str, id: str, member: int) -> None:
-    """Gives a volume that all members see to another one. NodeError when that has one of its name."""
+    """Assign a volume in a shared pool to another member.
+
+    Raises:
+        NodeError: That member already has a volume of this name.
+    """
     volume = get(draft, pool_id, id)
     moved = msgspec.structs.replace(volume, member=member)
     volume_names.release(draft, pool_id, id)
@@ -254,7 +287,7 @@ def change_member(draft: Draft, pool_id: str, id: str, member: int) -> None:
 
 
 def hand_over(draft: Draft, pool: tuple[str, Pool], id: str, new_pool: str, new: str) -> None:
-    """Gives the users of a volume to its copy in another pool, and marks it for deletion."""
+    """Point the users of a volume at its copy in another pool, and mark the original for deletion."""
     volume = get(draft, pool[0], id)
     check_renamable(draft, pool[1].name, volume)
     _rewrite_users(draft, pool[1].name, volume, new_pool, new)
@@ -272,7 +305,12 @@ def _rewrite_users(draft: Draft, pool: str, volume: Volume, new_pool: str, new: 
 
 
 def check_renamable(view: View, pool: str, volume: Volume) -> None:
-    """Refuses while a container that uses the volume runs, or a profile means those of other members with it."""
+    """Check that a custom volume can be renamed or moved.
+
+    Raises:
+        NodeError: A running container uses the volume.
+        Invalid: A profile refers to the volume, and other members have a volume of the same name.
+    """
     if _running(view, pool, volume):
         raise NodeError("Volume is still in use by running containers")
     profiles = _using_profiles(view, pool, volume)
@@ -284,14 +322,18 @@ def check_renamable(view: View, pool: str, volume: Volume) -> None:
 
 
 def _running(view: View, pool: str, volume: Volume) -> list[str]:
-    """The names of the containers that run with a volume, sorted."""
+    """Return the sorted names of the running containers that use a volume."""
     near = (expand(view, id) for id, _container in _containers_near(view, pool, volume))
     running = (one for one in near if one.status.state != STOPPED)
     return sorted(one.name for one in running if any(_uses(disk, pool, volume.name) for disk in one.devices.values()))
 
 
 def condemn(draft: Draft, pool: tuple[str, Pool], id: str) -> None:
-    """Marks a volume that nobody uses for deletion; its data go next. Invalid with LXD's words."""
+    """Mark a volume as being deleted, before its data is removed.
+
+    Raises:
+        Invalid: Containers or profiles still use the volume.
+    """
     pool_id, record = pool
     volume = get(draft, pool_id, id)
     if volume.kind == "custom" and users(draft, record.name, volume):
@@ -300,7 +342,7 @@ def condemn(draft: Draft, pool: tuple[str, Pool], id: str) -> None:
 
 
 def forget(draft: Draft, pool_id: str, id: str) -> None:
-    """Deletes the document of a volume whose data have gone; nothing when there is none."""
+    """Delete the records of a volume and its snapshots, if they exist, after its data was removed."""
     volume = draft.get(VOLUMES, id, pool_id)
     if volume is not None:
         volume_names.release(draft, pool_id, id)
@@ -311,7 +353,11 @@ def forget(draft: Draft, pool_id: str, id: str) -> None:
 
 
 def get(view: View, pool_id: str, id: str) -> Volume:
-    """A volume by id. NotFound."""
+    """Return a volume record by ID.
+
+    Raises:
+        NotFound: There is no such volume.
+    """
     volume = view.get(VOLUMES, id, pool_id)
     if volume is None:
         raise NotFound
@@ -319,10 +365,12 @@ def get(view: View, pool_id: str, id: str) -> Volume:
 
 
 def users(view: View, pool: str, volume: Volume) -> list[str]:
-    """URLs of the containers and profiles that use a custom volume, sorted within their kind; of another one its
-    own object's.
+    """Return a volume's `used_by` URLs.
 
-    LXD does not compare the pool, so that a volume of the same name elsewhere seems used: here it is compared."""
+    For a custom volume, these are the containers and then the profiles that use it, each sorted. For other volumes, it
+    is the owning image, container or snapshot. Unlike LXD, this compares the pool, so a volume of the same name in
+    another pool does not count.
+    """
     if volume.kind == "image":
         return [f"/1.0/images/{volume.name}"]
     if volume.kind == "container":
@@ -335,19 +383,19 @@ def users(view: View, pool: str, volume: Volume) -> list[str]:
 
 
 def _using_profiles(view: View, pool: str, volume: Volume) -> list[str]:
-    """The names of the profiles whose devices name a volume, sorted."""
+    """Return the sorted names of the profiles with a disk device that refers to a volume."""
     found = (profile for _id, profile in view.all(PROFILES))
     return sorted(one.name for one in found if any(_uses(disk, pool, volume.name) for disk in one.devices.values()))
 
 
 def _using_containers(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
-    """The containers whose own devices name a volume."""
+    """Return the containers with a local disk device that refers to a volume."""
     near = _containers_near(view, pool, volume)
     return [(id, one) for id, one in near if any(_uses(disk, pool, volume.name) for disk in one.devices.values())]
 
 
 def _containers_near(view: View, pool: str, volume: Volume) -> list[tuple[str, Container]]:
-    """The containers that can use a volume: those of its member or, in a pool that all see, of any."""
+    """Return the containers that could use a volume: those on its member, or all of them if the pool is shared."""
     found = view.get(POOLS, view.find(KIND, pool) or "")
     is_shared = found is not None and registry.find(found.driver).is_shared
     return [(id, one) for id, one in view.all(CONTAINERS) if is_shared or one.member == volume.member]
@@ -361,7 +409,7 @@ def _uses(disk: Mapping[str, str], pool: str, volume: str) -> bool:
 def _renamed(
     devices: Mapping[str, Mapping[str, str]], pool: str, old: str, new_pool: str, new: str
 ) -> dict[str, dict[str, str]]:
-    """The devices with a volume replaced, named as before: with `custom/` or without."""
+    """Return devices with references to a volume rewritten, keeping the `custom/` prefix if they had one."""
     return {
         name: {**disk, "pool": new_pool, "source": disk["source"].removesuffix(old) + new}
         if _uses(disk, pool, old)

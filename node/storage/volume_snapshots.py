@@ -1,7 +1,8 @@
-"""The snapshots of this member's custom volumes: made, restored, removed, and expired.
+"""Create, restore, delete and expire the snapshots of this member's custom volumes.
 
-Owns the order of document and host. All work holds the lock of the volume, so whoever gets that lock and finds a
-snapshot that is not `created` has found what failed work left."""
+Every operation holds the volume's lock. A snapshot that is not in the `created` phase when the lock is acquired was
+therefore left by a failed operation.
+"""
 
 import time
 import uuid
@@ -28,16 +29,21 @@ from lxdnode.node.store.documents import Draft, View
 from lxdnode.raft.log import Log
 
 SHIFTS, _RESTORES = "volumes", "volume-restores"
-"""The kinds of notes, by the volume's id: the owners of its files are being changed; a `Restore`."""
+"""Kinds of intent records, keyed by volume ID: for a UID/GID shift, and for a restore."""
 _LOOK = 60.0
-"""Seconds between two looks for snapshots that have expired, as with LXD."""
+"""Seconds between checks for expired snapshots, as in LXD."""
 CheckIdle = Callable[[str], None]
-"""Raises NodeError while a container runs or starts with the volume of an id."""
+"""Callable that raises NodeError if a running or starting container uses the volume with the given ID."""
 
 
 class Restore(msgspec.Struct):
-    """The note that a volume gets the files of a `snapshot`. A refresh ends with one, by which the snapshots `gained`
-    come to be and those in `lost` go. All are ids."""
+    """Intent record for restoring a custom volume from a snapshot, which is also the last step of a refresh.
+
+    Attributes:
+        snapshot: ID of the snapshot to restore.
+        gained: IDs of the snapshots that a refresh adds.
+        lost: IDs of the snapshots that a refresh deletes.
+    """
 
     snapshot: str
     gained: list[str] = []
@@ -45,22 +51,28 @@ class Restore(msgspec.Struct):
 
 
 def is_being_restored(notes: Notes, id: str) -> bool:
-    """Whether the files of a volume may be half those of a snapshot."""
+    """Return whether a volume has an unfinished restore, so that its files may be inconsistent."""
     return notes.get(_RESTORES, id, Restore) is not None
 
 
 def check_owners(notes: Notes, id: str, volume: Volume) -> None:
-    """NodeError while a shift of its owners is unfinished. Only the note knows that the files are not as the document
-    says: no copy would have it, and no other member."""
+    """Raise NodeError if a UID/GID shift of a custom volume was interrupted.
+
+    Only the local intent record shows that file ownership differs from the database, so a copy or another member would
+    not know.
+    """
     if id in notes.names(SHIFTS):
         raise NodeError(
-            f"The owners of the files in volume '{volume.name}' are half changed: start a container with it on its "
-            "member, which finishes that, or restore a snapshot"
+            f"A UID/GID shift of the files in volume '{volume.name}' was interrupted. Start a container that "
+            "uses the volume on its member to complete the shift, or restore a snapshot"
         )
 
 
 class VolumeSnapshots:
-    """Volumes are given by id. Methods raise NodeError, or DriverError with the host's words."""
+    """Manager for the snapshots of custom volumes on this member.
+
+    Methods take volume IDs, and raise NodeError, or DriverError if a host operation fails.
+    """
 
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
@@ -68,8 +80,12 @@ class VolumeSnapshots:
 
     @asynccontextmanager
     async def held(self, id: str, work: str, *, whole: bool = True) -> AsyncIterator[tuple[Driver, Volume]]:
-        """Holds a volume of this member for a block. If the work needs it `whole`, a restore that was broken off is
-        finished first, and a shift of its owners that has failed is a NodeError."""
+        """Lock a volume on this member for the block, and yield its driver and record.
+
+        Args:
+            whole: The files must be consistent. An interrupted restore is completed first, and an interrupted UID/GID
+                shift raises NodeError.
+        """
         await self._node.until_ready()
         async with self._node.locks.hold(id, work):
             if whole:
@@ -82,7 +98,12 @@ class VolumeSnapshots:
         return self._pools.driver(pool), volume
 
     async def create(self, id: str, name: str, expires_at: float | None, author: str) -> None:
-        """Makes a snapshot; "" is the next free name. `expires_at`: 0 for never, None for what the volume says."""
+        """Create a snapshot of a custom volume.
+
+        Args:
+            name: Snapshot name, or "" for the next `snapN`.
+            expires_at: A Unix time, 0 for never, or None to follow the volume's `snapshots.expiry`.
+        """
         async with self.held(id, "snapshot") as (driver, volume), Undo() as undo:
             view, fresh = self._node.store.view(), str(uuid.uuid4())
             name = name or snapshot_rules.name_after(one.name for one in snapshot_rules.all_of(view, id).values())
@@ -92,27 +113,29 @@ class VolumeSnapshots:
             await driver.copy_volume(on_host(volume), snapshot_on_host(fresh, volume.config))
             confirm = partial(snapshot_rules.change, volume=id, ids=[fresh], phase="created")
             await self._write(author, f"snapshot volume {volume.name}/{name}", confirm, undo)
-        await self._node.bookmark.move()  # Older documents would have it removed after a recovery.
+        await self._node.bookmark.move()  # Crash recovery from an older database state would delete the snapshot.
 
     async def reserve(self, id: str, snapshots: Mapping[str, VolumeSnapshot], author: str) -> None:
-        """Writes that the data of some snapshots are made next, by who holds the volume."""
+        """Insert pending snapshot records before their data is created. The caller must hold the volume's lock."""
         if snapshots:
             request = f"begin snapshots of volume {self._find(id)[1].name}"
             await self._write(author, request, lambda draft: snapshot_rules.reserve(draft, id, snapshots))
 
     async def rename(self, id: str, name: str, new: str, author: str) -> None:
-        """Gives a snapshot another name."""
+        """Rename a snapshot of a custom volume."""
         async with self.held(id, "rename a snapshot") as (_driver, volume):
             request = f"rename snapshot of volume {volume.name}/{name}"
             await self._write(author, request, lambda draft: snapshot_rules.rename(draft, id, name, new))
 
     async def delete(self, id: str, name: str, author: str) -> None:
-        """Removes a snapshot."""
+        """Delete a snapshot of a custom volume."""
 
         def condemn(draft: Draft) -> None:
             snapshot, _record = snapshot_rules.find(draft, id, name)
             if snapshot in self._needed(id):
-                raise NodeError(f"Snapshot '{name}' is being restored: finish that, or restore another one")
+                raise NodeError(
+                    f"Snapshot '{name}' is being restored: let the restore finish, or restore another snapshot"
+                )
             snapshot_rules.change(draft, id, [snapshot], phase="deleting")
 
         async with self.held(id, "delete a snapshot", whole=False) as (_driver, volume):
@@ -120,28 +143,35 @@ class VolumeSnapshots:
             await self.tidy(id)
 
     async def restore(self, id: str, name: str, check_idle: CheckIdle, author: str) -> None:
-        """Gives a volume that no container runs with the files of a snapshot."""
+        """Restore a custom volume from a snapshot. No running container may be using the volume."""
         async with self.held(id, "restore", whole=False):
             snapshot, _record = snapshot_rules.find(self._node.store.view(), id, name)
             await self.put_back(id, Restore(snapshot), check_idle, author)
 
     async def put_back(self, id: str, restore: Restore, check_idle: CheckIdle, author: str) -> None:
-        """The same, by who holds the volume. No container starts with it while the note is there."""
+        """Restore a volume whose lock the caller holds. Containers cannot start with it until the restore completes."""
         driver, files = self._find(id)[0], snapshot_on_host(restore.snapshot)
         if not await driver.has_volume(files):
-            raise NodeError(f"The files of the snapshot have gone from {driver.place(files)}")
+            raise NodeError(f"The snapshot's data is missing from {driver.place(files)}")
         self._node.store.check_quorum()
         check_idle(id)
         try:
             self._node.store.rehearse(partial(_note_restored, id=id, restore=restore, disk=0))
         except TooLarge as error:
-            advice = "delete the snapshots that the source lacks" if restore.lost else "shorten keys and descriptions"
+            advice = (
+                "delete the snapshots that the source does not have"
+                if restore.lost
+                else "shorten keys and descriptions"
+            )
             raise TooLarge(f"{error}: {advice} first") from None
         self._node.notes.put(_RESTORES, id, restore)
         await self._finish_restore(id, author)
 
     async def _finish_restore(self, id: str, author: str) -> None:
-        """Does what the note says, if there is one. It stays until the files are whole and the cluster is told."""
+        """Carry out a volume's pending restore, if it has one.
+
+        The intent record is kept until the files are restored and the database is updated.
+        """
         if (restore := self._node.notes.get(_RESTORES, id, Restore)) is None:
             return
         try:
@@ -153,13 +183,13 @@ class VolumeSnapshots:
 
     async def _restore(self, id: str, restore: Restore, author: str) -> None:
         driver, volume = self._find(id)
-        _restored(self._node.store.view(), id, restore)  # For its refusal.
+        _restored(self._node.store.view(), id, restore)  # For validation only.
         try:
             await driver.restore_volume(snapshot_on_host(restore.snapshot), on_host(volume))
         except DriverError as error:
             raise NodeError(
-                f"Volume '{volume.name}' may be half restored, and cannot be used until a restore succeeds. This one "
-                f"is tried again each minute: {error}"
+                f"Volume '{volume.name}' may be partly restored and cannot be used until a restore succeeds. "
+                f"The restore is retried every minute: {error}"
             ) from error
         self._node.notes.delete(SHIFTS, id, durably=True)
         disk = await block.measure(driver.path(on_host(volume))) if volume.is_block else 0
@@ -168,16 +198,16 @@ class VolumeSnapshots:
         await apply_size(driver, volume)
 
     async def tidy(self, id: str) -> None:
-        """Removes what is half made or half gone of the snapshots of a volume, by who holds it."""
+        """Delete a volume's partly created and partly deleted snapshots. The caller must hold its lock."""
         await self._remove(id, lambda snapshot: snapshot.phase != "created")
 
     async def remove_all(self, id: str) -> None:
-        """Removes the snapshots of a volume that goes, by who holds it."""
+        """Delete all snapshots of a volume that is being deleted. The caller must hold its lock."""
         self._node.notes.delete(_RESTORES, id)
         await self._remove(id, lambda snapshot: True)
 
     def _needed(self, id: str) -> set[str]:
-        """The snapshots without which the unfinished restore of a volume cannot end."""
+        """Return the IDs of the snapshots that a volume's unfinished restore depends on."""
         restore = self._node.notes.get(_RESTORES, id, Restore)
         return {restore.snapshot, *restore.gained} if restore else set()
 
@@ -188,27 +218,32 @@ class VolumeSnapshots:
                 pool, volume = volume_rules.locate(view, id)
                 await self._pools.driver(pool).delete_volume(snapshot_on_host(one))
                 forget = partial(Draft.delete, table=VOLUME_SNAPSHOTS, id=one, group=id)
-                await self._write(self._author, f"forget snapshot of volume {volume.name}/{snapshot.name}", forget)
+                await self._write(
+                    self._author, f"delete snapshot record of volume {volume.name}/{snapshot.name}", forget
+                )
 
     async def expire(self, own: Log) -> None:
-        """Does `finish` now and then, until cancelled."""
+        """Periodically delete expired volume snapshots and recover failed operations, until cancelled."""
         await self._node.ready.wait()
         while True:
             await trio.sleep(_LOOK)
             await self.finish()
 
     async def finish(self) -> None:
-        """Ends restores that were broken off, and removes snapshots that have expired or that failed work has left. A
-        volume that somebody holds waits for the next time."""
+        """Complete interrupted restores, and delete snapshots that have expired or were left by failed operations.
+
+        Locked volumes are skipped until the next call.
+        """
         for id in sorted({*self._node.notes.names(_RESTORES), *self._with_work()}):
             if self._node.locks.holder(id):
                 continue
             with left_work(volume=id):
                 async with self._node.locks.hold(id, "clean up"):
                     await self._finish_restore(id, self._author)
-                    for one in _due(self._node.store.view(), id):  # Together they may be too large for a change.
+                    # One transaction each: together they may be too large.
+                    for one in _due(self._node.store.view(), id):
                         condemn = partial(self._condemn, id=id, snapshot=one)
-                        await self._write(self._author, "expire snapshot of a volume", condemn)
+                        await self._write(self._author, "expire volume snapshot", condemn)
                     await self.tidy(id)
 
     def _with_work(self) -> list[str]:
@@ -218,9 +253,12 @@ class VolumeSnapshots:
         return [id for id in mine if _due(view, id)]
 
     def _condemn(self, draft: Draft, id: str, snapshot: str) -> None:
-        """The log decides what goes: this member may not have heard of a new expiry, or of the volume's new member."""
+        """Mark a snapshot for deletion if it is still due.
+
+        This is checked in the transaction, because this member may not know yet of a new expiry time or a new owner.
+        """
         if volume_rules.locate(draft, id)[1].member != self._node.member:
-            raise NotFound("The volume has left this member meanwhile")
+            raise NotFound("The volume is no longer on this member")
         if (found := draft.get(VOLUME_SNAPSHOTS, snapshot, id)) and _is_to_go(found):
             snapshot_rules.change(draft, id, [snapshot], phase="deleting")
 
@@ -233,9 +271,11 @@ class VolumeSnapshots:
 
 
 def _restored(view: View, id: str, restore: Restore) -> VolumeSnapshot:
-    """The snapshot whose files a volume gets. NotFound."""
+    """Return the record of the snapshot that a volume is being restored from, or raise NotFound."""
     if (snapshot := view.get(VOLUME_SNAPSHOTS, restore.snapshot, id)) is None:
-        raise NotFound(f"The snapshot that volume '{volume_rules.locate(view, id)[1].name}' was to get has gone")
+        raise NotFound(
+            f"Cannot restore volume '{volume_rules.locate(view, id)[1].name}': the snapshot no longer exists"
+        )
     return snapshot
 
 

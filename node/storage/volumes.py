@@ -1,6 +1,4 @@
-"""The volumes of this member that have documents: made, changed, renamed and removed, and finished after a crash.
-
-Owns the order of document and host; refuses to decide what is allowed (`volume_rules.py`)."""
+"""Create, update, rename and delete this member's custom volumes and image volumes, with crash recovery."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
@@ -27,22 +25,21 @@ from lxdnode.node.store.documents import Draft
 
 T = TypeVar("T")
 _RENAMES, _CHANGES = "renames", "volume-changes"
-"""The kinds of notes, by the volume's id."""
+"""Kinds of intent records, keyed by volume ID."""
 
 
 class _Rename(msgspec.Struct):
-    """The note that a volume (its id) gets another name: on the host it bears one of the two."""
+    """Intent record for a volume rename. On the host, the volume has one of the two names."""
 
     names: tuple[str, str]
 
 
 class _Change(msgspec.Struct):
-    """The note that a volume (its id) gets another configuration: on the host, its size and keys are those of the
-    document or the new ones."""
+    """Intent record for a volume update. On the host, the volume has either the recorded or the new configuration."""
 
 
 class Volumes:
-    """Custom volumes on this member, and unpacked images. `author` of a write is who asked."""
+    """Manager for the custom volumes and image volumes on this member."""
 
     def __init__(self, node: Node, pools: Pools) -> None:
         self._node = node
@@ -50,14 +47,20 @@ class Volumes:
         self.snapshots = VolumeSnapshots(node, pools)
 
     async def create(self, pool: str, volume: Volume, author: str) -> None:
-        """Makes an empty volume. NodeError with LXD's words."""
+        """Create an empty custom volume.
+
+        Raises:
+            NodeError: The request is invalid. Messages match LXD's.
+        """
         if expiry := self._pools.driver(pool).config.get("volume.snapshots.expiry"):
             volume = msgspec.structs.replace(volume, config={"snapshots.expiry": expiry} | volume.config)
         await self.make(pool, volume, author, lambda driver, _id: driver.create_volume(on_host(volume)))
 
     async def unpack(self, pool: str, image: ImageContent, author: str) -> None:
-        """Makes the volume of an image. What has its place is removed: it was to be the same, and no document says
-        that it is whole."""
+        """Create an image volume by unpacking an image.
+
+        Existing data at its path is deleted first: it is for the same image, and without a record it may be incomplete.
+        """
         volume = Volume(name=image.fingerprint, member=self._node.member, kind="image")
 
         async def make(driver: Driver, _id: str) -> None:
@@ -77,7 +80,12 @@ class Volumes:
         make: Callable[[Driver, str], Awaitable[object]],
         also: Callable[[Draft, str], None] = lambda draft, id: None,
     ) -> None:
-        """Makes a volume. `make` makes its data, and `also` is written with its confirmation; both get its id."""
+        """Create a volume's record and data, rolling both back on failure.
+
+        Args:
+            make: Creates the data, given the driver and the volume ID.
+            also: Runs in the transaction that marks the volume as created, and also receives the volume ID.
+        """
         driver = self._pools.driver(pool)
         fresh = msgspec.structs.replace(volume, member=self._node.member, incarnation=self._incarnation())
         request = f"create volume {volume.name}"
@@ -93,28 +101,38 @@ class Volumes:
         await self._check_free(driver, fresh)
         pool_id, id = await self._node.store.transact(reserve, author=author, request=request, waits=True)
         async with self._node.locks.hold(id, "create"), Undo() as undo:
-            undo.add(f"forget volume {volume.name}", self._node.arrears.do, self._forget, pool_id, id, author)
+            undo.add(
+                f"delete the record of volume {volume.name}", self._node.arrears.do, self._forget, pool_id, id, author
+            )
             await make(driver, id)
             undo.add(f"delete volume {volume.name}", driver.delete_volume, on_host(fresh))
-            await apply_size(driver, fresh)  # A copy has the limit of its source.
+            await apply_size(driver, fresh)  # A copy inherits the quota of its source.
             await self._write(author, request, confirm, undo)
-        await self._node.bookmark.move()  # Older documents would have it removed after a recovery.
+        await self._node.bookmark.move()  # Crash recovery from an older database state would delete the volume.
 
     async def _check_free(self, driver: Driver, fresh: Volume) -> None:
-        """NodeError when data that no document knows lie where a custom volume is to be. They would be removed with a
-        volume that stays pending."""
+        """Raise NodeError if an orphaned volume exists at the path of a new custom volume.
+
+        Otherwise the cleanup of a failed creation would delete it.
+        """
         if fresh.kind == "custom" and await driver.has_volume(on_host(fresh)):
             self._node.store.rehearse(
                 lambda draft: volume_rules.reserve(draft, *draft.named(POOLS, driver.pool), fresh)
             )
             place = driver.place(on_host(fresh))
-            raise NodeError(f'{place} exists already; it is not taken over as "{fresh.name}": see lxd-node adopt')
+            raise NodeError(
+                f'Cannot create volume "{fresh.name}": {place} exists already but has no database record. See '
+                "lxd-node adopt"
+            )
 
     async def change(
         self, pool: str, id: str, content: Callable[[Volume], tuple[str, Mapping[str, str]]], author: str
     ) -> None:
-        """Gives a volume of this member the description and configuration that `content` makes of it as it is then, and
-        the size that it says."""
+        """Update a volume's description and configuration, and apply its size on the host.
+
+        Args:
+            content: Computes the new (description, configuration) from the current record.
+        """
         driver, pool_id = self._pools.driver(pool), self._node.store.view().named(POOLS, pool)[0]
 
         def replace(draft: Draft) -> None:
@@ -125,22 +143,26 @@ class Volumes:
             self._node.store.rehearse(replace)
             changed = msgspec.structs.replace(volume, config=dict(content(volume)[1]))
             self._node.notes.put(_CHANGES, id, _Change())
-            undo.add("remove the intent", self._node.notes.delete, _CHANGES, id)
+            undo.add("delete the intent record", self._node.notes.delete, _CHANGES, id)
             if changed.config.get("size", "") != volume.config.get("size", ""):
-                undo.add(f"limit volume {volume.name} as before", apply_size, driver, volume)
+                undo.add(f"restore the previous size of volume {volume.name}", apply_size, driver, volume)
                 await apply_size(driver, changed)
-            undo.add(f"configure volume {volume.name} as before", driver.configure_volume, on_host(volume))
+            undo.add(
+                f"restore the previous configuration of volume {volume.name}", driver.configure_volume, on_host(volume)
+            )
             await driver.configure_volume(on_host(changed))
             await self._write(author, f"change volume {volume.name}", replace, undo)
         self._node.notes.delete(_CHANGES, id)
 
     async def rename(self, pool: str, id: str, name: str, author: str) -> None:
-        """Gives a volume of this member another name."""
-        await self._node.until_ready()  # A note that the daemon before has left is judged by all documents.
+        """Rename a custom volume on this member."""
+        # Recovering an intent record from a previous daemon process requires an up-to-date database.
+        await self._node.until_ready()
         try:
             async with self._node.locks.hold(id, "rename"):
                 await self._rename(pool, id, name, author)
-        except Exception:  # Not when the daemon ends: the data may have the new name until its successor comes.
+        # Not on cancellation: the data may keep the new name until the next daemon process recovers it.
+        except Exception:
             if id in volume_names.waiting(self._node.store.view()):
                 with suppress(Unavailable):
                     await self._node.arrears.do(self._release, id)
@@ -165,7 +187,7 @@ class Volumes:
         self._node.store.rehearse(rename)
         async with Undo() as undo:
             self._node.notes.put(_RENAMES, id, _Rename((before.name, after.name)))
-            undo.add("remove the intent", self._node.notes.delete, _RENAMES, id)
+            undo.add("delete the intent record", self._node.notes.delete, _RENAMES, id)
             await self._write(author, request, promise, undo)
         async with Undo() as undo:
             undo.add(f"rename volume {old.name} back", self._name_back, id, driver, before, after)
@@ -174,12 +196,16 @@ class Volumes:
         self._node.notes.delete(_RENAMES, id)
 
     async def _name_back(self, id: str, driver: Driver, before: HostVolume, after: HostVolume) -> None:
-        """A driver may fail when the data have the new name. Note and promise stay unless they have the old one."""
+        """Roll back a volume rename on the host.
+
+        A driver can fail after renaming the data, so the intent record and reservation are kept until the old name is
+        back.
+        """
         await give_name(driver, before, after)
         self._node.notes.delete(_RENAMES, id)
 
     async def _release(self, id: str) -> None:
-        """Frees the name that was promised to a volume of this member, unless a rename has a note."""
+        """Release the name reserved for a volume on this member, unless it still has a rename intent record."""
 
         def release(draft: Draft) -> None:
             with suppress(NotFound):
@@ -187,14 +213,14 @@ class Volumes:
                 if volume.member == self._node.member and id not in self._node.notes.names(_RENAMES):
                     volume_names.release(draft, draft.named(POOLS, pool)[0], id)
 
-        await self._write(f"member:{self._node.member}", "free a name", release)
+        await self._write(f"member:{self._node.member}", "release name reservation", release)
 
     async def exists(self, pool: str, fingerprint: str) -> bool:
-        """Whether the volume of an image is there."""
+        """Return whether an image's volume exists in a pool on this host."""
         return await self._pools.driver(pool).has_volume(HostVolume(Kind.IMAGE, fingerprint))
 
     async def delete(self, pool: str, id: str, author: str) -> None:
-        """Removes a volume of this member that nobody uses."""
+        """Delete an unused volume on this member."""
         driver = self._pools.driver(pool)
         request = f"delete volume {self._name(self._node.store.view().named(POOLS, pool)[0], id)}"
         async with self._node.locks.hold(id, "delete"):
@@ -209,9 +235,9 @@ class Volumes:
             await self._forget(pool_id, id, author)
 
     async def _forget(self, pool_id: str, id: str, author: str) -> None:
-        """After the data of a volume have gone: its snapshots and its document follow."""
+        """Delete a volume's snapshots and record after its own data was removed."""
         await self.snapshots.remove_all(id)
-        request = f"forget volume {self._name(pool_id, id)}"
+        request = f"delete record of volume {self._name(pool_id, id)}"
         await self._write(author, request, lambda draft: volume_rules.forget(draft, pool_id, id))
 
     def _name(self, pool_id: str, id: str) -> str:
@@ -226,23 +252,30 @@ class Volumes:
         return found.incarnation if found else 0
 
     def of_disk(self, disk: Mapping[str, str]) -> tuple[Volume, Path]:
-        """The custom volume of this member that a device names, and where it is. NotFound; Invalid for a block one."""
+        """Return the record and path of the custom volume that a disk device refers to.
+
+        Raises:
+            NotFound: This member has no such volume.
+            Invalid: It is a block volume.
+        """
         view, pool, name = self._node.store.view(), disk["pool"], disk["source"].removeprefix("custom/")
         pool_id, _record = view.named(POOLS, pool)
         holders = volume_rules.holders(view, pool_id, name)
         if self._node.member not in holders:
             found = ", ".join(member.name for number in holders if (member := find_member(view, number)))
-            words = f"is on {found}: move the container there" if found else "is not there"
+            words = f"is on {found}: move the container there" if found else "does not exist"
             raise NotFound(f'Storage volume "{name}" of type "custom" {words}')
         volume = volume_rules.get(view, pool_id, holders[self._node.member])
         volume_rules.check_mountable(volume)
         return volume, self._pools.driver(pool).path(on_host(volume))
 
-    # What a daemon that died has left.
+    # Crash recovery
 
     async def finish(self) -> None:
-        """Has volumes whose change was broken off bear the names, and have the sizes, that their documents say. Needs
-        all documents."""
+        """Recover interrupted volume renames, updates and restores, so that the host matches the database.
+
+        The database must be up to date.
+        """
         for id in self._node.notes.names(_RENAMES):
             async with self._node.locks.hold(id, "rename"):
                 with left_work(volume=id):
@@ -276,7 +309,9 @@ class Volumes:
         await give_name(driver, right, HostVolume(Kind.CUSTOM, names[right.name == names[0]]))
 
     def reconciler(self) -> Reconciler:
-        """Finishes volumes that a former daemon of this member was making or removing."""
+        """Return a reconciler that removes volumes whose creation or deletion a previous daemon process left
+        unfinished.
+        """
         return Reconciler(VOLUMES.name, self._ids, self.reconcile)
 
     def _ids(self) -> Iterable[str]:
@@ -284,23 +319,26 @@ class Volumes:
         return [id for pool_id, _pool in view.all(POOLS) for id, _volume in view.all(VOLUMES, pool_id)]
 
     async def reconcile(self, id: str) -> None:
-        """Removes a volume that is pending by a daemon of the past, or whose removal was interrupted."""
+        """Delete a volume if a previous daemon process left it pending, or if its deletion was interrupted."""
         if left := self._left(id):
             async with self._pools.held(left[1]), self._node.locks.hold(id, "clean up"):
                 await self._confirm_left(id)
-                if found := self._left(id):  # Nobody was about to remove it.
+                if found := self._left(id):  # No other task was about to delete it.
                     pool_id, pool, volume = found
                     await self._pools.driver(pool).delete_volume(on_host(volume))
                     await self._forget(pool_id, id, f"member:{self._node.member}")
 
     async def _confirm_left(self, id: str) -> None:
-        """Old documents may show a removal that has ended, and another volume may have the name by now. It is
-        for who holds the volume: the holder before may not have heard that its last change was committed."""
+        """Wait for a read barrier before deleting a leftover volume. The caller must hold the volume's lock.
+
+        A stale database may show a deletion that has already completed, after which another volume took the name. The
+        previous lock holder may also not have learned that its last transaction committed.
+        """
         if self._left(id) and await self._node.store.barrier() is not None:
-            raise Unavailable("the cluster cannot say whether the volume is still to be removed")
+            raise Unavailable("cannot confirm with the cluster that the volume must still be deleted")
 
     def _left(self, id: str) -> tuple[str, str, Volume] | None:
-        """(pool's id, its name, record) of a volume of this member that is to be removed, or None."""
+        """Return (pool ID, pool name, record) if a volume on this member needs to be deleted, otherwise None."""
         view = self._node.store.view()
         for pool_id, pool in view.all(POOLS):
             volume = view.get(VOLUMES, id, pool_id)

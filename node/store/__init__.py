@@ -1,1 +1,1 @@
-"""The replicated store as the node sees it."""
+"""Typed access to the replicated cluster database."""

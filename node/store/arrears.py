@@ -1,7 +1,7 @@
-"""Documents that are still to go: their data have gone, or never came, and then there was no quorum.
+"""Retry record deletions that failed because the cluster had no quorum.
 
-Owns trying again while this daemon lives; refuses to write notes, since the next daemon finds such documents by their
-phase."""
+The queue is kept in memory. After a restart, the daemon finds the remaining records by their phase.
+"""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -14,18 +14,22 @@ from lxdnode.raft.log import Log
 
 logger = structlog.get_logger(__name__)
 _AGAIN = 0.5
-"""Seconds between two tries: without a quorum a change is refused at once."""
+"""Seconds between attempts. Without quorum, a transaction fails immediately."""
 
 
 class Arrears:
-    """Those of one member."""
+    """In-memory queue of cleanup work that is retried until the cluster has quorum."""
 
     def __init__(self) -> None:
         self._due: list[Callable[[], Awaitable[object]]] = []
         self._added = trio.Event()
 
     async def do(self, work: Callable[..., Awaitable[object]], *arguments: object) -> None:
-        """Does work that can be repeated at any time. When it raises Unavailable, it is repeated in the background."""
+        """Run idempotent work now, and queue it for retry if the cluster has no quorum.
+
+        Raises:
+            Unavailable: There is no quorum. The work has been queued.
+        """
         try:
             await work(*arguments)
         except Unavailable:
@@ -34,7 +38,7 @@ class Arrears:
             raise
 
     async def run(self, own: Log) -> None:
-        """Repeats what is due, until cancelled."""
+        """Retry queued work until cancelled."""
         while True:
             while self._due:
                 await trio.sleep(_AGAIN)
@@ -50,6 +54,6 @@ async def _has_ended(work: Callable[[], Awaitable[object]]) -> bool:
         await work()
     except Unavailable:
         return False
-    except Exception as error:  # Whatever it is, the daemon goes on. The next one tries again.
-        logger.error("documents of what has gone stay", exc_info=error)
+    except Exception as error:  # Never crash the daemon. The next daemon process retries the cleanup.
+        logger.error("failed to delete the records of a removed object", exc_info=error)
     return True

@@ -1,6 +1,7 @@
-"""How far the documents were when this host was last changed by them (node/DESIGN.md, "Old documents").
+"""Persist the Raft index at which this member last changed the host.
 
-Owns the file that says so; refuses to know what is changed."""
+After a restart, this watermark keeps the daemon from acting on a database that is older than the host's state.
+"""
 
 import os
 import threading
@@ -19,15 +20,19 @@ from lxdnode.raft.journal import Bookmark
 logger = structlog.get_logger(__name__)
 _NAME = "bookmark"
 _LOOK = 0.2
-"""Seconds between two looks at whether the documents have reached the bookmark."""
+"""Seconds between checks whether the database has reached the watermark."""
 _TOO_OLD = (
-    "The store of this member lacks the last changes that it has carried out. Its containers stay "
-    "as they are until a majority of the cluster is there: start the other members, and make room if its disk is full"
+    "This member's database is missing recent changes that it has already applied to the host. Its "
+    "containers are left unchanged until the cluster has quorum: start the other members, and free up space "
+    "if the disk is full"
 )
 
 
 def read_bookmark(directory: Path) -> Bookmark | None:
-    """That of a state directory; None when it has none, or a power cut came before the first one was on the disk."""
+    """Read the applied-index watermark from a state directory.
+
+    Returns None if there is none, or if a power failure interrupted its first write.
+    """
     try:
         payload = payload_at((directory / _NAME).read_bytes(), 0)
     except FileNotFoundError:
@@ -36,8 +41,11 @@ def read_bookmark(directory: Path) -> Bookmark | None:
 
 
 class Bookmarker:
-    """Moves the bookmark to what the store has applied, with one sync. It stays when it is there already or ahead, for
-    the only voter, and while the log's disk is full. A failure is only logged: containers must still be stopped."""
+    """Advances the on-disk watermark to the last applied Raft index, with one sync per update.
+
+    Nothing is written if the watermark is current or ahead, on a sole voter, or while the Raft disk is full. Write
+    failures are only logged, because it must remain possible to stop containers.
+    """
 
     def __init__(self, directory: Path, store: Store) -> None:
         self._path = directory / _NAME
@@ -49,32 +57,41 @@ class Bookmarker:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether the documents lack something by which a daemon of before has changed the host."""
+        """Whether a previous daemon process changed the host at a Raft index that this one has not applied yet."""
         found, log = self._found, self._store.log
         return found is not None and found.identity == log.identity and found.index > log.state.index
 
     def check(self) -> None:
-        """Unavailable while it is ahead."""
+        """Check that the local database has caught up with the host's state.
+
+        Raises:
+            Unavailable: A previous daemon process changed the host at a Raft index that is not applied yet.
+        """
         if self.is_ahead:
             raise Unavailable(_TOO_OLD)
 
     async def until_reached(self, recorded: trio.Event) -> None:
-        """Returns once it is not ahead, or this start is `recorded`: no documents are newer than those. The log may be
-        replaced meanwhile, hence a timer."""
+        """Wait until the database has reached the watermark, or until `recorded` is set.
+
+        `recorded` means that this daemon start was committed, so the database is current. This polls because the Raft
+        node may be replaced while waiting.
+        """
         if self.is_ahead and not recorded.is_set():
-            logger.warning("the documents are older than the host, which stays as it is until there is a majority")
+            logger.warning(
+                "database is older than the host's state; leaving the host unchanged until the cluster has quorum"
+            )
         while self.is_ahead and not recorded.is_set():
             with trio.move_on_after(_LOOK):
                 await recorded.wait()
         self._found = None
 
     def move_now(self) -> None:
-        """Moves it in the calling thread, for the notes, which block anyway."""
+        """Advance the watermark in the calling thread. Used for local state writes, which block anyway."""
         if bookmark := self._due():
             self._write(bookmark)
 
     async def move(self) -> None:
-        """Moves it in a worker thread."""
+        """Advance the watermark in a worker thread."""
         if bookmark := self._due():
             await trio.to_thread.run_sync(self._write, bookmark)
 
@@ -90,7 +107,7 @@ class Bookmarker:
         return written is not None and written.identity == bookmark.identity and written.index >= bookmark.index
 
     def _write(self, bookmark: Bookmark) -> None:
-        """Writes the newest one that is wanted, so that all who wait share a sync: the loop may be the last of them."""
+        """Write the newest requested watermark, so that concurrent callers, including the event loop, share one sync."""
         with self._writing:
             if self._has(bookmark):
                 return
@@ -98,12 +115,15 @@ class Bookmarker:
             try:
                 self._overwrite(frame(msgspec.msgpack.encode(newest)))
             except OSError as error:
-                logger.warning("the bookmark of the store stays behind", error=error.strerror)
+                logger.warning("failed to write the applied-index watermark", error=error.strerror)
             else:
                 self._written = newest
 
     def _overwrite(self, data: bytes) -> None:
-        """One sector in place: a disk writes it whole, and most file systems need no room for that."""
+        """Overwrite the watermark file in place with one sector.
+
+        A sector write is atomic, and needs no free space on most file systems.
+        """
         with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
             file.write(data.ljust(SECTOR, b"\0"))
             file.flush()

@@ -1,7 +1,7 @@
-"""Typed access to the replicated documents: tables of records, views of a snapshot, and drafts of transactions.
+"""Typed access to the cluster database: tables of records, read snapshots and transactions.
 
-Owns how records become bytes and back, and the bookkeeping of names, references and claims (node/DESIGN.md,
-"Documents"); refuses every rule about what may be written (`node/*/rules.py` has them)."""
+Also maintains the indexes of names, references and claims on unique resources (see node/DESIGN.md).
+"""
 
 import re
 import time
@@ -16,23 +16,23 @@ from lxdnode.raft.state import Document, State
 from lxdnode.raft.transaction import Delete, Event, Expect, ExpectGroup, Put, Transaction, born_of, new_id
 
 PROJECT = "default"
-"""The project of every object: the API level has no others, the keys have room for them."""
+"""Project of every object. The API has no other projects yet, but database keys allow for them."""
 
 R = TypeVar("R", bound="Record")
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """What a document holds: known fields with defaults, so that documents of older versions decode."""
+    """Base class of database records. Fields have defaults so that records from older versions still decode."""
 
 
 class Name(Record, frozen=True):
-    """`(names, PROJECT/KIND, NAME)`: the id of the object that bears the name."""
+    """Name index entry, stored at `(names, PROJECT/KIND, NAME)`, holding the ID of the named object."""
 
     id: str
 
 
 class Mark(Record, frozen=True):
-    """A document that says all by its key: a reference, a receipt, or a claim with its `owner`."""
+    """Record whose key is its content: a reference, a commit marker, or a claim (which also has an `owner`)."""
 
     owner: str = ""
 
@@ -41,9 +41,11 @@ _fields = cache(msgspec.structs.fields)
 
 
 def overlay(record: type[msgspec.Struct], old: Any, new: dict[str, Any]) -> dict[str, Any]:
-    """The map of a record laid over the map that is stored, keeping the fields that this version does not know
-    (node/DESIGN.md, "Documents"), in nested records and in maps of records too. A map of free keys (`config`) is
-    replaced whole, since a key that is gone was deleted."""
+    """Merge a record's new fields over the stored ones, preserving fields that only newer versions know.
+
+    Recurses into nested records and maps of records. A free-form map such as `config` is replaced as a whole, because a
+    missing key there means deletion.
+    """
     if not isinstance(old, dict):
         return new
     merged = {**old, **new}
@@ -58,19 +60,19 @@ def overlay(record: type[msgspec.Struct], old: Any, new: dict[str, Any]) -> dict
 
 
 def _record_of_map(kind: Any) -> type[msgspec.Struct] | None:
-    """The record type of `dict[str, SomeRecord]`, or None for any other type."""
+    """Return the record type of a `dict[str, SomeRecord]` annotation, or None for any other type."""
     arguments = get_args(kind) if get_origin(kind) is dict else ()
     inner = arguments[1] if len(arguments) == 2 else None
     return inner if isinstance(inner, type) and issubclass(inner, msgspec.Struct) else None
 
 
 class Table(Generic[R]):
-    """The documents of one table, decoded as `record`."""
+    """A database table whose values are decoded as one record type."""
 
     _CACHE_LEAST = 1024
 
     def __init__(self, name: str, record: type[R], kind: str = "") -> None:
-        """`kind`: what one of the objects is called, where they have names or others refer to them."""
+        """Define a table. `kind` is the entity type, needed if its objects have names or are referenced."""
         self.name = name
         self.kind = kind
         self.record = record
@@ -79,8 +81,11 @@ class Table(Generic[R]):
         self._cache_limit = self._CACHE_LEAST
 
     def decode(self, state: State, group: str, name: str, document: Document) -> R:
-        """The record of a document of a state, decoded once: the cache goes by the document itself, since two stores
-        (before and after a join) can have one revision of a key with different values."""
+        """Decode a stored record, using a cache.
+
+        The cache matches by object identity rather than revision, because the databases before and after a cluster join
+        can have different values at the same revision.
+        """
         cached = self._cache.get((group, name))
         if cached is not None and cached[0] is document:
             return cached[1]
@@ -91,18 +96,17 @@ class Table(Generic[R]):
         return record
 
     def _forget_old(self, state: State) -> None:
-        """Keeps what a state has as it was decoded. As often as the cache has doubled since: cheap in the mean."""
+        """Evict cached records that are not current in `state`. Runs when the cache doubles, so it is amortized O(1)."""
         cached = self._cache.items()
         self._cache = {key: found for key, found in cached if state.get(self.name, *key) is found[0]}
         self._cache_limit = max(self._CACHE_LEAST, 2 * len(self._cache))
 
     def reference(self, id: str) -> str:
-        """How an object stands where others refer to it, in the list of the users of another, and as owner of
-        claims."""
+        """Return the `kind:id` string that identifies an object in references and claims."""
         return f"{self.kind}:{id}"
 
     def encode(self, record: R, old: Document | None = None) -> bytes:
-        """The bytes of a record; fields of `old` that this version does not know are kept."""
+        """Encode a record, preserving any fields of the stored version `old` that this daemon does not know."""
         known: dict[str, Any] = msgspec.to_builtins(record)
         if old is not None:
             known = overlay(self.record, msgspec.msgpack.decode(old.value), known)
@@ -116,53 +120,58 @@ RECEIPTS = Table("receipts", Mark)
 
 
 def names_group(kind: str) -> str:
-    """The group of the names of one kind of object."""
+    """Return the group of the name index that holds the names of one entity type."""
     return f"{PROJECT}/{kind}"
 
 
 _PIECE = 200
 _NO_NAME = re.compile(r"^$|[\x00-\x1f\x7f]|(^|/)\.{0,2}/|(^|/)\.{1,2}$|[^/]{201}")
-"""Finds what cannot stand in the path of a URL, or become the name of a file. One slash at the end can: aliases of
-images have it."""
+"""Matches names that cannot be used in a URL path or as a file name. One trailing slash is allowed, because image
+aliases use it.
+"""
 
 
 class View:
-    """A snapshot of the documents, read as records. Cheap: it holds a reference to the state and nothing else."""
+    """Read-only snapshot of the cluster database that decodes records. It is cheap to create."""
 
     def __init__(self, state: State) -> None:
         self.state = state
 
     def document(self, table: str, group: str, name: str) -> Document | None:
-        """The raw document under a key."""
+        """Return the undecoded record stored under a key, or None."""
         return self.state.get(table, group, name)
 
     def documents(self, table: str, group: str) -> Mapping[str, Document]:
-        """All raw documents of a group, by name."""
+        """Return all undecoded records in a group, by name."""
         return self.state.group(table, group)
 
     def get(self, table: Table[R], id: str, group: str = "") -> R | None:
-        """The record under an id, or None."""
+        """Return the record with the given ID, or None."""
         document = self.document(table.name, group, id)
         return None if document is None else table.decode(self.state, group, id, document)
 
     def revision(self, table: Table[R], id: str, group: str = "") -> int:
-        """The log index that wrote the record under an id; 0 when there is none."""
+        """Return the log index at which a record was last written, or 0 if it does not exist."""
         document = self.document(table.name, group, id)
         return 0 if document is None else document.revision
 
     def all(self, table: Table[R], group: str = "") -> Iterator[tuple[str, R]]:
-        """(id, record) of every document of a group, sorted by id."""
+        """Yield (ID, record) for every record in a group, sorted by ID."""
         documents = self.documents(table.name, group)
         for id in sorted(documents):
             yield id, table.decode(self.state, group, id, documents[id])
 
     def find(self, kind: str, name: str) -> str | None:
-        """The id of the object that bears a name, or None."""
+        """Return the ID of the object with the given type and name, or None."""
         record = self.get(NAMES, name, names_group(kind))
         return None if record is None else record.id
 
     def named(self, table: Table[R], name: str) -> tuple[str, R]:
-        """(id, record) of the object that bears a name. NotFound, naming it, when there is none."""
+        """Look up an object by name and return its ID and record.
+
+        Raises:
+            NotFound: No object has that name.
+        """
         id = self.find(table.kind, name)
         record = None if id is None else self.get(table, id)
         if id is None or record is None:
@@ -170,15 +179,17 @@ class View:
         return id, record
 
     def users(self, target: str) -> list[str]:
-        """Who refers to `target` (`profile:ID`), as `container:ID` and the like, sorted."""
+        """Return the sorted references (e.g. `container:ID`) of the objects that use `target` (e.g. `profile:ID`)."""
         return sorted(self.documents(REFS.name, target))
 
 
 class Draft(View):
-    """A transaction that is being made: what it reads becomes what it expects, what it puts is written.
+    """Optimistic read-write transaction. It commits only if nothing that it has read was changed in the meantime.
 
-    Reads see the snapshot with the draft's own writes laid over it. `peek` reads without expecting, for what
-    may change meanwhile without harm (counts for a placement). `level` is what it needs of those who apply it."""
+    Reads see the snapshot plus the transaction's own writes. `peek` reads without conflict detection, for values that
+    may safely change, such as counts used for placement. `level` is the schema version required to apply the
+    transaction.
+    """
 
     def __init__(self, state: State) -> None:
         super().__init__(state)
@@ -186,7 +197,8 @@ class Draft(View):
         self.level = state.level
         self._expects: dict[tuple[str, ...], Expect | ExpectGroup] = {}
         self._writes: dict[tuple[str, str, str], bytes | None] = {}
-        self._by_group: dict[tuple[str, str], dict[str, bytes | None]] = {}  # The same: a recovery has very many.
+        # The same writes, indexed by group: a recovery makes very many.
+        self._by_group: dict[tuple[str, str], dict[str, bytes | None]] = {}
         self._events: list[Event] = []
 
     def document(self, table: str, group: str, name: str) -> Document | None:
@@ -206,11 +218,11 @@ class Draft(View):
         return found | {name: Document(value, 0) for name, value in own.items() if value is not None}
 
     def put(self, table: Table[R], id: str, record: R, group: str = "") -> None:
-        """Writes a record; fields that only a newer version knows are kept."""
+        """Write a record, preserving fields that only newer versions know."""
         self._set(table.name, group, id, table.encode(record, self.document(table.name, group, id)))
 
     def delete(self, table: Table[R], id: str, group: str = "") -> None:
-        """Deletes a document, which must not change meanwhile."""
+        """Delete a record. The transaction conflicts if the record is changed concurrently."""
         self.document(table.name, group, id)
         self._set(table.name, group, id, None)
 
@@ -219,51 +231,65 @@ class Draft(View):
         self._by_group.setdefault((table, group), {})[name] = value
 
     def name(self, kind: str, name: str, id: str, taken: str = "already exists") -> None:
-        """Gives an object its name. AlreadyExists with the words `taken` when another bears it; Invalid for one by
-        which no request could reach the object again."""
+        """Register a unique name for an object.
+
+        Raises:
+            AlreadyExists: Another object has the name. `taken` is used as the message.
+            Invalid: The name cannot be used in a URL path or as a file name.
+        """
         if _NO_NAME.search(name):
             raise Invalid(
-                f"Invalid name {name!r}: it has an empty or too long part, a part of dots, or a control character"
+                f"Invalid name {name!r}: it has an empty or too long path component, a '.' or '..' component, "
+                "or a control character"
             )
         if self.find(kind, name) is not None:
             raise AlreadyExists(taken)
         self.put(NAMES, name, Name(id=id), names_group(kind))
 
     def unname(self, kind: str, name: str) -> None:
-        """Frees a name."""
+        """Remove an object's name from the name index, so that it can be reused."""
         self.delete(NAMES, name, names_group(kind))
 
     def refer(self, target: str, user: str) -> None:
-        """Records that `user` (`container:ID`) uses `target` (`profile:ID`)."""
+        """Record that `user` (e.g. `container:ID`) uses `target` (e.g. `profile:ID`)."""
         self.put(REFS, user, Mark(), target)
 
     def unrefer(self, target: str, user: str) -> None:
-        """Records that `user` no longer uses `target`."""
+        """Record that the object `user` no longer uses the object `target`."""
         self.delete(REFS, user, target)
 
     def claim(self, group: str, resource: str, owner: str) -> None:
-        """Claims a resource that must be unique (`ipv4:NET`, `10.0.0.5`). AlreadyExists when another has it."""
+        """Claim a unique resource for `owner`, such as address `10.0.0.5` in group `ipv4:NET`.
+
+        Raises:
+            AlreadyExists: The resource has another owner.
+        """
         held = self.get(CLAIMS, resource, group)
         if held is not None and held.owner != owner:
             raise AlreadyExists(f"{group}/{resource} is in use by {held.owner}")
         self.put(CLAIMS, resource, Mark(owner=owner), group)
 
     def release(self, group: str, resource: str) -> None:
-        """Gives a claimed resource back."""
+        """Release a claim on a unique resource."""
         self.delete(CLAIMS, resource, group)
 
     def event(self, action: str, source: str, **context: str) -> None:
-        """Adds a lifecycle event, which every member emits to its listeners when the transaction is applied."""
+        """Add a lifecycle event, which every member emits to its listeners when the transaction is applied."""
         self._events.append(Event(action, source, context))
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is nothing to commit."""
+        """Whether the transaction has nothing to commit."""
         return not self._writes and not self._events and self.level == self.state.level
 
     def transaction(self, author: str, request: str, member: int, id: str | None = None) -> Transaction:
-        """The transaction that commits this draft. `author`: who asked; `request`: method and path, for the history.
-        `id`: one that `new_id` gave earlier."""
+        """Build the Raft transaction from the recorded reads, writes and events.
+
+        Args:
+            author: Requestor to record in the history.
+            request: HTTP method and path to record in the history.
+            id: Transaction ID from an earlier `new_id` call. By default a new one is generated.
+        """
         born = self.state.index if id is None else born_of(id)
         return Transaction(
             id=id or new_id(born),
@@ -280,7 +306,7 @@ class Draft(View):
 
 
 def in_pieces(ids: Iterable[str]) -> list[list[str]]:
-    """Ids in lists, for each of which one transaction can delete a few documents with the longest names."""
+    """Split IDs into sorted batches small enough for one transaction to delete a few records per ID."""
     found = sorted(ids)
     return [found[first : first + _PIECE] for first in range(0, len(found), _PIECE)]
 

@@ -1,6 +1,4 @@
-"""Receipts: a document that a change writes of itself, and that outlasts the log's memory of its outcome.
-
-Owns when one is written and deleted (node/DESIGN.md, "Notes and intents"); refuses to commit anything."""
+"""Commit markers: records that show whether a transaction committed, even after Raft has dropped its result."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,16 +11,19 @@ from lxdnode.raft.transaction import Delete, Put, Transaction
 
 
 class Receipts:
-    """Those of one member, which alone writes them."""
+    """Manages one member's commit markers. Only that member writes them."""
 
     def __init__(self) -> None:
         self._awaited: list[str] = []
-        """An id is there twice while a client repeats a change that is still waited for."""
+        """An ID appears twice while a client retries a transaction that is still pending."""
 
     @contextmanager
     def added(self, state: State, change: Transaction) -> Iterator[Transaction]:
-        """The change with a receipt, which is kept while the block runs. It deletes those that nobody waits for, and
-        expects nothing of them: changes do not conflict by their receipts."""
+        """Yield the transaction with a commit marker added. The marker is kept at least until the block exits.
+
+        The transaction also deletes markers that are no longer awaited. It has no preconditions on them, so markers
+        never cause conflicts.
+        """
         table, group = RECEIPTS.name, str(change.member)
         old = [Delete(table, group, id) for id in state.group(table, group) if id not in self._awaited]
         self._awaited.append(change.id)
@@ -33,6 +34,6 @@ class Receipts:
 
 
 def receipt_index(state: State, change: Transaction) -> int:
-    """The index at which a change with a receipt was carried out; 0 when it was not."""
+    """Return the log index at which a transaction with a commit marker was committed, or 0 if it was not."""
     found = state.get(RECEIPTS.name, str(change.member), change.id)
     return found.revision if found else 0

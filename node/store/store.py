@@ -1,6 +1,4 @@
-"""Writes to the replicated store: a rule is run on a snapshot and committed, again when the snapshot has moved.
-
-Owns the retry on conflict and the translation of the log's outcomes into errors; refuses to know what is written."""
+"""Run transactions against the cluster database, retry them on conflict, and map Raft failures to API errors."""
 
 import random
 from collections.abc import Awaitable, Callable, Sequence
@@ -46,34 +44,44 @@ logger = structlog.get_logger(__name__)
 T = TypeVar("T")
 _Commit = Callable[[Transaction], Awaitable[object]]
 _SPARE = 4096
-"""Bytes of a change that are not known beforehand: who asks for what, its receipt, and numbers that grow."""
+"""Bytes reserved for the parts of a transaction that a dry run cannot know: requestor, description, commit marker and
+growing integers.
+"""
 _ATTEMPTS = 20
 _PAUSE = 0.1
-"""Seconds that the pause after a conflict grows by: many who write the same must not meet again each time."""
+"""Seconds added to the maximum random backoff after each conflict."""
 _AGAIN = 0.5
-"""Seconds until a change whose outcome is unknown is proposed again: without a quorum that is refused at once."""
-_UNCONFIRMED = "Nothing was changed: this member cannot ask the others whether its state is the newest"
-_IN_DOUBT = (
-    "outcome unknown: no majority has answered in time. This may still be carried out: look before you ask again"
+"""Seconds between retries of a transaction whose outcome is unknown. Without quorum, it fails immediately."""
+_UNCONFIRMED = "Nothing was changed: this member cannot confirm with the cluster that its database is up to date"
+_IN_DOUBT = "outcome unknown: no quorum responded in time. The change may still be applied, so check before retrying"
+_OVERTAKEN = (
+    "Nothing was changed: conflicting changes were made while the outcome of this request was unknown. Check the "
+    "current state and retry"
 )
-_OVERTAKEN = "Nothing was changed: other changes were made while this one was in doubt. Look, and ask again"
 
 _WAY_OUT = (
-    'Its containers run on. When they are to stay, "lxd-node cluster leave" makes it a server of its own with all that '
-    "it has"
+    'Its containers keep running. To keep them, run "lxd-node cluster leave", which converts it to a '
+    "standalone server with all its data"
 )
 SUPERSEDED = (
-    f"Nothing was changed: the cluster was recovered on another member, and goes on without this server. {_WAY_OUT}"
+    f"Nothing was changed: the cluster was recovered on another member and no longer includes this server. {_WAY_OUT}"
 )
-REMOVED = f"Nothing was changed: this server was removed from its cluster, and keeps what only it has. {_WAY_OUT}"
-_UNTIL_IT_LEAVES = f"outcome unknown until this server has left its cluster, which goes on without it. {_WAY_OUT}"
+REMOVED = (
+    "Nothing was changed: this server was removed from its cluster but still holds data that exists nowhere "
+    f"else. {_WAY_OUT}"
+)
+_UNTIL_IT_LEAVES = f"outcome unknown until this server leaves the cluster that has excluded it. {_WAY_OUT}"
 in_doubt: ContextVar[Callable[[Unavailable], None]] = ContextVar("in_doubt", default=lambda error: None)
-"""Tells the client of this task that a change which `waits` has no outcome yet. The task goes on without the client."""
+"""Callback that tells the current task's client that a transaction's outcome is still unknown. The task then continues
+without the client.
+"""
 
 
 class Store:
-    """The documents as the node sees them. `author` of a write is that of a `Caller`
-    (`members/callers.py`); `request` is what was asked, for the history."""
+    """Entry point for reading and writing the cluster database.
+
+    Each write takes a requestor (`author`) and a description (`request`), which are recorded in the history.
+    """
 
     def __init__(self, log: Log, member: int) -> None:
         self.log = log
@@ -81,13 +89,15 @@ class Store:
         self._receipts = Receipts()
 
     def view(self) -> View:
-        """A snapshot of what this member has applied; after `await log.barrier()` it is linearizable."""
+        """Return a snapshot of the locally applied database. Call `barrier` first for a linearizable read."""
         return View(self.log.state)
 
     async def barrier(self) -> int | None:
-        """Waits until this member has applied all that was committed before the call, so that a view is linearizable.
+        """Wait until this member has applied everything committed before the call, for a linearizable read.
 
-        Returns None, or the index that the local state is at when the cluster could not confirm it in 0.5 s."""
+        Returns:
+            None on success, or the possibly stale local log index if the cluster did not confirm it within 0.5 s.
+        """
         try:
             await self.log.barrier()
         except Stale:
@@ -105,16 +115,24 @@ class Store:
         waits: bool = False,
         joins: bool = False,
     ) -> T:
-        """Runs `rule` on a draft of the newest snapshot and commits what it wrote; returns what it returned.
+        """Run a transaction function on the latest snapshot, commit its writes and return its result.
 
-        On a conflict the rule runs again on the newer snapshot. `transaction` is an id given by the client, under
-        which a repeated request is applied once: AlreadyDone when it was, Invalid when that cannot be told any more.
-        `undo` takes back work on this host that stands or falls with the change: an unknown outcome is waited for then,
-        however long the others are away, and nothing is taken back when the daemon ends before. `waits`: it is
-        waited for without one too, since work must follow the change that nobody else would do. The client does not
-        wait for that (`in_doubt`), and the rule does not run again after it: its names may mean other objects by then.
-        `joins`: this server throws the log away when it is excluded. Any other keeps it, and `undo` waits for that.
-        Raises what the rule raises; Unavailable when there is no quorum or the outcome is unknown."""
+        Args:
+            rule: Transaction function. It runs again after a conflict, and its exceptions propagate.
+            transaction: Client-supplied ID that makes a repeated request idempotent.
+            undo: Rollback for host changes that depend on this transaction. If given, an unknown outcome is awaited
+                indefinitely, and nothing is rolled back if the daemon stops first.
+            waits: Await an unknown outcome even without `undo`, because follow-up work depends on it. The client is
+                released through `in_doubt`. The function is not rerun after that, since its names may then refer to
+                other objects.
+            joins: This server is joining and will discard its log if it is excluded. Otherwise an excluded server keeps
+                its log, and `undo` waits until it leaves the cluster.
+
+        Raises:
+            AlreadyDone: The client-supplied ID was already committed.
+            Invalid: The client-supplied ID is malformed or too old to check.
+            Unavailable: There is no quorum, or the outcome is unknown.
+        """
         commit = partial(self._commit, undo=undo, waits=waits, joins=joins)
         if transaction is None:
             return await self._transact(rule, author, request, None, commit)
@@ -122,12 +140,17 @@ class Store:
         try:
             return await self._transact(partial(_unless_done, transaction, rule), author, request, transaction, commit)
         except Unavailable as error:
-            # Nothing was changed now, but what was asked before under this id may be in a log, and be committed later.
+            # This attempt changed nothing, but an earlier one with the same ID may be in a log and commit later.
             raise Unavailable(self._unknown(transaction)) from error
 
     async def insist(self, rule: Callable[[Draft], T], *, author: str, request: str) -> T:
-        """As `transact`, for what is a fact on this host already: a quorum is waited for, however long that takes.
-        Unavailable only when the cluster goes on without this server."""
+        """Commit a transaction, retrying until the cluster has quorum.
+
+        Use this to record a change that has already happened on the host.
+
+        Raises:
+            Unavailable: This server is no longer part of the cluster.
+        """
         said = ""
         while True:
             try:
@@ -136,16 +159,20 @@ class Store:
                 if self.excluded:
                     raise
                 if str(error) != said:
-                    logger.warning("a change waits until it can be committed", request=request, why=str(error))
+                    logger.warning("cannot commit transaction yet; retrying", request=request, why=str(error))
                 said = str(error)
             await trio.sleep(_AGAIN)
 
     def rehearse(self, rule: Callable[[Draft], object]) -> None:
-        """Runs a rule for its refusals alone, before work on the host that cannot be undone. TooLarge as well."""
+        """Run a transaction function without committing, to validate it before irreversible work on the host.
+
+        Raises:
+            TooLarge: The transaction would exceed the size limit.
+        """
         rule(draft := Draft(self.log.state))
         size, most = len(encode(draft.transaction("", "", self.member))), TRANSACTION_LIMIT - _SPARE
         if size > most:
-            raise TooLarge(f"the change is too large: {size} bytes, at most {most} can be stored at once")
+            raise TooLarge(f"the change is too large: {size} bytes, but a transaction is limited to {most}")
 
     async def _transact(
         self, rule: Callable[[Draft], T], author: str, request: str, transaction: str | None, commit: _Commit
@@ -163,20 +190,25 @@ class Store:
                 raise _forgotten(transaction)
             if not isinstance(outcome, Conflict | Expired):
                 return answer
-            # Nothing was done, also when it expired: its id was new, and this member far behind.
+            # Nothing was written. Expired is also safe to retry: the ID was new, and this member was far behind.
             await trio.sleep(random.uniform(0, _PAUSE * attempt))
         raise NodeError(f"{request}: gave up after {_ATTEMPTS} conflicts with other changes, try again")
 
     def new_id(self) -> str:
-        """An id for a request that may have to be repeated."""
+        """Generate a transaction ID for a request that may need to be retried."""
         return new_id(self.log.state.index)
 
     async def _check_new(self, transaction: str) -> None:
-        """AlreadyDone when a client's transaction was committed, Invalid when that cannot be told."""
+        """Check that a client-supplied transaction ID has not been committed yet.
+
+        Raises:
+            AlreadyDone: The transaction was already committed.
+            Invalid: The ID is malformed or too old to check.
+        """
         try:
             born = born_of(transaction)
         except ValueError:
-            raise Invalid(f"Transaction {transaction} is no id of ours: GET /internal/transaction gives one") from None
+            raise Invalid(f"Invalid transaction ID {transaction}: get one from GET /internal/transaction") from None
         await self.barrier()
         state = self.log.state
         if born + 1 < state.first_answered:
@@ -184,14 +216,22 @@ class Store:
         _check_not_done(state, transaction)
 
     def _is_of_another(self, outcome: Committed, change: Transaction) -> bool:
-        """Whether it is sure that an earlier run of the rule, which was still on its way, was committed under this id:
-        the entry lacks a document of this run, such as one with a new id."""
+        """Return whether a commit under this transaction ID certainly came from an earlier, delayed attempt.
+
+        That is the case if the log entry lacks a key that this attempt wrote, such as a newly generated object ID.
+        """
         since = self.log.changes_since(outcome.index - 1)
         return bool(since and {(one.table, one.group, one.name) for one in change.writes}.difference(since[0].keys))
 
     async def _draft(self, rule: Callable[[Draft], T]) -> tuple[Draft, T]:
-        """A draft and what the rule answered. What it writes is checked by the log, but that it refuses, or finds
-        nothing to write, is an answer from what it read: it counts only when that was the newest, else Unavailable."""
+        """Run a transaction function, and return the open transaction and the function's result.
+
+        Raft validates writes at commit time. An error or an empty transaction depends only on reads, so the function is
+        rerun after a read barrier to confirm it.
+
+        Raises:
+            Unavailable: Such a result could not be confirmed with the cluster.
+        """
         draft = Draft(self.log.state)
         try:
             answer = rule(draft)
@@ -205,7 +245,9 @@ class Store:
             answer = rule(draft)
         except NodeError as error:
             if stale is not None:
-                raise Unavailable(self.excluded or f"{_UNCONFIRMED}, and what it has says: {error}") from error
+                raise Unavailable(
+                    self.excluded or f"{_UNCONFIRMED}. According to the local database: {error}"
+                ) from error
             raise
         if stale is not None and draft.is_empty:
             raise Unavailable(self.excluded or _UNCONFIRMED)
@@ -221,8 +263,8 @@ class Store:
             raise Unavailable(self._no_quorum(error)) from error
         except DiskFull as error:
             raise Unavailable(
-                "The disk of this member is full: it is read-only until there is room below its state directory. "
-                "Nothing was changed; ask another member, or make room"
+                "The disk of this member is full: it is read-only until space is freed on the file system of "
+                "its state directory. Nothing was changed; use another member, or free up space"
             ) from error
         except Outdated as error:
             raise Unavailable(outdated(self.view(), error.needed)) from error
@@ -236,8 +278,11 @@ class Store:
             raise TooLarge(str(error)) from error
 
     async def _find_out(self, change: Transaction, undo: Undo | None, joins: bool) -> Outcome:
-        """Commits a change, again under its id until its outcome is known. The daemon after this one finds that out as
-        well, from the documents and its notes."""
+        """Commit a transaction, retrying under the same ID until its outcome is known.
+
+        If the daemon stops first, the next daemon process determines the outcome from the database and local state
+        files.
+        """
         may_be_logged = is_told = False
         try:
             while True:
@@ -252,7 +297,8 @@ class Store:
                         return _unless_overtaken(known, undo is None and may_be_logged)
                     if not may_be_logged or (self.excluded and (undo is None or joins)):
                         raise
-                    if self.excluded and not is_told:  # Who leaves takes its whole log along: that decides.
+                    # A leaving server keeps its whole log, which decides the outcome.
+                    if self.excluded and not is_told:
                         is_told = True
                         in_doubt.get()(Unavailable(_UNTIL_IT_LEAVES))
                 else:
@@ -264,30 +310,34 @@ class Store:
             raise
 
     def _known(self, change: Transaction) -> Outcome | None:
-        """What has become of a change with a receipt, by what was applied here."""
+        """Return the outcome of a transaction with a commit marker from the local database, or None if unknown."""
         index = receipt_index(self.log.state, change)
         return Committed(index) if index else self.log.state.answer(change.id)
 
     @property
     def excluded(self) -> str:
-        """Why the cluster goes on without this server, and what to do then; "" while it does not."""
+        """Error message explaining that this server was excluded from its cluster, or "" if it was not."""
         if self.log.is_superseded:
             return SUPERSEDED
         return REMOVED if self.log.is_removed else ""
 
     def check_quorum(self) -> None:
-        """Unavailable while too many voters are missing for any change."""
+        """Check that enough voters are reachable to commit a transaction.
+
+        Raises:
+            Unavailable: There is no quorum.
+        """
         if missing := self.log.status().missing:
             raise Unavailable(self._no_quorum(NotProposed(missing)))
 
     def _no_quorum(self, error: NotProposed) -> str:
-        """What a user reads when nothing can be written: who is missing, and what to do."""
+        """Return the error message for a write without quorum, naming the unreachable members."""
         if self.excluded:
             return self.excluded
         names = self._names(error.missing)
         if not names:
             return f"No quorum: {error}. Nothing was changed; try again in a moment"
-        return f"No quorum: nothing was changed. Start the missing members, or their network: {names}"
+        return f"No quorum: nothing was changed. Start the missing members or restore their network: {names}"
 
     def _unknown(self, transaction: str) -> str:
         return self._with_missing(
@@ -297,7 +347,7 @@ class Store:
 
     def _with_missing(self, words: str) -> str:
         names = self._names(self.log.status().missing)
-        return f"{words}. Before that start the missing members, or their network: {names}" if names else words
+        return f"{words}. First start the missing members or restore their network: {names}" if names else words
 
     def _names(self, numbers: Sequence[int]) -> str:
         known = dict(self.view().all(MEMBERS))
@@ -306,21 +356,30 @@ class Store:
 
 
 def _unless_overtaken(outcome: Outcome, is_given_up: bool) -> Outcome:
-    """Unavailable for a change that was not made, and whose client has stopped waiting: its rule must not run again."""
+    """Return a transaction's outcome, unless it conflicted or expired after its client stopped waiting.
+
+    Raises:
+        Unavailable: The client has stopped waiting, so the transaction must not be retried.
+    """
     if is_given_up and isinstance(outcome, Conflict | Expired):
         raise Unavailable(_OVERTAKEN)
     return outcome
 
 
 def _attempt_id(transaction: str, attempt: int) -> str:
-    """The id of each attempt under a client's id: an attempt that met a conflict has that as its recorded answer for
-    ever, so the next one needs an id of its own, the same again when the client repeats the request."""
+    """Derive the transaction ID of one attempt from a client-supplied ID.
+
+    A conflict is recorded as an ID's final result, so each retry needs its own ID. The IDs are deterministic, so a
+    repeated request gets the same ones.
+    """
     return transaction if attempt == 0 else new_id(born_of(transaction), f"{transaction} {attempt}")
 
 
 def _unless_done(transaction: str, rule: Callable[[Draft], T], draft: Draft) -> T:
-    """Runs the rule of a client's transaction, which an earlier request may get committed at any time. The rule must
-    not judge it again then: it would find taken the name that the transaction itself took."""
+    """Run a transaction function unless an earlier request with the same client-supplied ID has committed.
+
+    That can happen at any time, and the function would then fail on the names that it had itself taken.
+    """
     _check_not_done(draft.state, transaction)
     return rule(draft)
 
@@ -340,6 +399,6 @@ def _done(transaction: str, outcome: Committed) -> AlreadyDone:
 
 def _forgotten(transaction: str) -> Invalid:
     return Invalid(
-        f"Nothing was changed now: transaction {transaction} is so old that it cannot be told any more whether it was "
-        "carried out before. Look, and ask anew without it"
+        f"This request changed nothing: transaction {transaction} is too old to determine whether it was "
+        "already committed. Check the current state, then retry without the transaction ID"
     )

@@ -1,1 +1,1 @@
-"""Connections: keys, TLS, HTTP and websockets, for members and strangers alike."""
+"""HTTP and websocket connections to cluster members, clients and remote servers."""

@@ -1,8 +1,8 @@
-"""Certificates that the other side of a handshake shows, before OpenSSL reads them: it unpacks the key of each, and
-only then asks whether anybody wants it.
+"""Reject TLS peer certificate chains that are expensive to parse, before OpenSSL parses them.
 
-Owns which are too dear for that; refuses to judge whose they are. A key may bring a curve of its own, on which it takes
-0.15 s to unpack a point, and 270 of them fit into one message. TLS forbids such curves (RFC 8422 5.1.1)."""
+OpenSSL decodes every certificate's key before any verification. With explicit elliptic curve parameters, that can take
+0.15 s per key, and 270 keys fit in one message. TLS forbids such curves (RFC 8422, 5.1.1).
+"""
 
 from typing import Any
 
@@ -10,40 +10,47 @@ from cryptography.hazmat.bindings.openssl.binding import Binding
 from OpenSSL import SSL
 
 MOST_CERTIFICATES = 40
-"""Of one chain. On the dearest curves that have a name, a key takes a millisecond."""
+"""Maximum certificates in a chain. On the slowest named curves, decoding a key takes a millisecond."""
 _FIELDS = (bytes.fromhex("2a8648ce3d0101"), bytes.fromhex("2a8648ce3d0102"))
-"""The identifiers of the two kinds of field (RFC 3279 2.3.5): each curve that is spelled out has one."""
+"""OIDs of the two field types (RFC 3279, 2.3.5). Explicit curve parameters always contain one of them."""
 _NO_ISSUER = -2
-"""The depth at which OpenSSL looks for no issuer: it takes one more than it is told, and -1 for its default. With a
-single one it compares each name of a certificate with each that the issuer excludes, which can take two seconds."""
+"""Verify depth at which OpenSSL looks up no issuer: it allows one more than requested, and -1 means the default.
+
+Even one issuer can cost two seconds, because every name is compared with every name constraint.
+"""
 _HANDSHAKE, _CERTIFICATE, _HEAD = 22, 11, 4
 _ffi: Any = Binding.ffi
 _lib: Any = Binding.lib
 
 
 def refuse_dear(context: SSL.Context) -> None:
-    """Has the handshakes of a context fail at a chain that is too dear. pyOpenSSL has no call for this, and its verify
-    callback comes too late. Rejected: a limit of bytes, since an honest chain has room for a dozen such keys.
+    """Make TLS handshakes on a context fail if the peer's certificate chain is expensive to parse.
 
-    Of other chains only the first certificate is verified: for contexts that know the other side by its fingerprint."""
+    Only the leaf of an accepted chain is verified, so use this only where peers are identified by fingerprint.
+    pyOpenSSL has no API for this check, and its verify callback runs too late. A byte limit would not work: a normal
+    chain is as large as a dozen expensive keys.
+    """
     context.set_verify_depth(_NO_ISSUER)
     _lib.SSL_CTX_set_msg_callback(context._context, _CALLBACK)
 
 
 def _look(is_sent: int, version: int, kind: int, data: Any, length: int, _connection: Any, _argument: Any) -> None:
-    """OpenSSL shows each message here before it reads it. It takes no answer, so a dear one is made unreadable."""
+    """OpenSSL message callback that corrupts an expensive Certificate message, since it cannot return an error."""
     if kind != _HANDSHAKE or is_sent or length <= _HEAD:
         return
     message = _ffi.buffer(data, length)
     if message[0] == bytes([_CERTIFICATE]) and _is_dear(message[_HEAD:], version):
-        message[_HEAD] = b"\xff"  # The first byte of a length, in each version.
+        message[_HEAD] = b"\xff"  # First byte of a length field in every TLS version.
 
 
 _CALLBACK = _ffi.callback("void (*)(int, int, int, void *, size_t, SSL *, void *)", _look)
 
 
 def _is_dear(body: bytes, version: int) -> bool:
-    """Whether a Certificate message (RFC 5246 7.4.2, RFC 8446 4.4.2) has too many, or a curve of its own."""
+    """Return whether a TLS Certificate message has too many certificates or explicit curve parameters.
+
+    See RFC 5246, 7.4.2 and RFC 8446, 4.4.2.
+    """
     is_new = version >= SSL.TLS1_3_VERSION
     at = 1 + body[0] + 3 if is_new else 3
     for _ in range(MOST_CERTIFICATES):

@@ -1,34 +1,34 @@
-"""HTTP/1.1 as it is read here, from clients and from other servers: h11, with limits on what a head may cost.
+"""h11 connection with limits on the cost of parsing HTTP/1.1 headers.
 
-Owns these limits. Each header costs h11 some 20 microseconds, all in one step of the loop, and the smallest has four
-bytes. h11 itself has a limit only for the bytes of a head that has no end yet."""
+h11 spends about 20 microseconds per header without yielding to the event loop, and a header can be as short as four
+bytes. Its own limit covers only the size of an incomplete header block.
+"""
 
 import h11
 from h11._receivebuffer import ReceiveBuffer
 
 MOST_HEADERS = 100
-"""Of a head, and of the trailers of a body in chunks."""
+"""Maximum number of headers, and of trailers in a chunked body."""
 _MOST_BYTES = 64 * 2**10
-"""Of the same. One read can bring four times as much, which would take h11 a tenth of a second."""
+"""Maximum size of the headers or trailers. One read can return four times as much, which would take h11 0.1 s."""
 _ILLEGAL = b"\0\r\v\f"
-"""What no line may hold. h11 finds that out in a time that grows with the square of the blanks before it: 16 seconds
-for 60,000."""
+"""Bytes not allowed in a header line. h11 rejects them in time quadratic in the preceding spaces: 16 s for 60,000."""
 
 
 class Connection(h11.Connection):
-    """One side of a connection. RemoteProtocolError, with status 431, for too many headers or too long ones."""
+    """h11 connection that raises RemoteProtocolError with status 431 for too many or too large headers."""
 
     def __init__(self, role: type[h11.CLIENT | h11.SERVER], limit: int = 16 * 2**10) -> None:
-        """`limit`: bytes that a head without an end may have."""
+        """Create the connection. `limit` is the maximum size in bytes of an incomplete header block."""
         super().__init__(role, max_incomplete_event_size=limit)
         self._receive_buffer = _Buffer()
 
 
 class _Buffer(ReceiveBuffer):
-    """What was read and is not parsed yet."""
+    """h11 receive buffer that enforces the header limits before parsing."""
 
     def maybe_extract_lines(self) -> list[bytearray] | None:
-        """The lines of a head or of trailers, once all are there."""
+        """Return the validated lines of a header or trailer block, or None if it is incomplete."""
         lines = super().maybe_extract_lines()
         if lines is None:
             return None
@@ -42,7 +42,7 @@ class _Buffer(ReceiveBuffer):
         return lines
 
     def maybe_extract_next_line(self) -> bytearray | None:
-        """The line before a chunk, once it is there. A line feed within it is as dear as `_ILLEGAL`."""
+        """Return the next chunk header line, or None. Embedded line feeds are rejected: they are as slow as `_ILLEGAL`."""
         line = super().maybe_extract_next_line()
         if line is not None and line.count(b"\n") > 1:
             raise h11.RemoteProtocolError("illegal chunk header")

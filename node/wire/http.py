@@ -1,7 +1,7 @@
-"""A small HTTP/1.1 client over any trio stream: what members and the joining server ask of each other.
+"""Minimal HTTP/1.1 client that sends one request over a trio stream, used between cluster members.
 
-Owns one request on one stream, with the body as bytes or as chunks; refuses redirects, proxies and pools (websockets
-and user requests between members go through the tunnel of `api/forward.py`)."""
+It does not handle redirects, proxies or connection pooling.
+"""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -17,34 +17,42 @@ from lxdnode.node.wire import heads
 T = TypeVar("T")
 _READ = 256 * 1024
 LARGEST = 64 << 20
-"""Bytes of an answer of a member that is read whole: the states of many thousands of containers fit."""
+"""Maximum size in bytes of a buffered response from a member. Enough for the state of many thousands of containers."""
 
 
 @dataclass(frozen=True)
 class Answer:
-    """A whole answer. `headers` has lower-case names."""
+    """A complete HTTP response. Header names are lowercase."""
 
     status: int
     headers: Mapping[str, str]
     body: bytes
 
     def decode(self, kind: type[T]) -> T:
-        """The body, which is JSON. NodeError for any other, whatever a stranger has sent."""
+        """Decode the JSON response body as type `kind`.
+
+        Raises:
+            NodeError: The body is not valid JSON of that type.
+        """
         try:
             return msgspec.json.decode(self.body or b"null", type=kind)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise NodeError(f"unexpected answer {self.status}: {self.body[:200]!r} ({error})") from None
+            raise NodeError(f"unexpected response with status {self.status}: {self.body[:200]!r} ({error})") from None
 
     def metadata(self) -> Any:
-        """The `metadata` of an API answer. NodeError with the answer's own words when it is an error."""
+        """Return the `metadata` field of an LXD API response.
+
+        Raises:
+            NodeError: The response is an error. The server's message is used.
+        """
         envelope = self.decode(dict[str, Any])
         if self.status >= 400:
-            raise NodeError(str(envelope.get("error", f"answer {self.status}")))
+            raise NodeError(str(envelope.get("error", f"HTTP status {self.status}")))
         return envelope.get("metadata")
 
 
 class Exchange:
-    """One request that was sent, whose answer is read in chunks."""
+    """One HTTP request on a stream, whose response body is read in chunks."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self._stream = stream
@@ -60,8 +68,11 @@ class Exchange:
         body: bytes,
         more: AsyncIterator[bytes] | None = None,
     ) -> None:
-        """Sends the request and reads the head of its answer into `status` and `headers`. `more`: what follows `body`,
-        which `content-length` of the `headers` counts."""
+        """Send the request, and read the response's status line and headers into `status` and `headers`.
+
+        Args:
+            more: Further body data to stream after `body`. `headers` must then give the total `content-length`.
+        """
         fields = {"host": "lxd-node", "content-length": str(len(body)), **headers}
         head = self._connection.send(h11.Request(method=method, target=path, headers=list(fields.items())))
         data = self._connection.send(h11.Data(data=body)) if body else b""
@@ -81,12 +92,16 @@ class Exchange:
         self.headers = {name.decode(): value.decode("latin-1") for name, value in event.headers}
 
     def chunks(self) -> AsyncIterator[bytes]:
-        """The body of the answer as it comes. NodeError when the connection breaks before its end."""
+        """Iterate over the response body as it arrives.
+
+        Raises:
+            NodeError: The connection broke before the end of the body.
+        """
         return _Chunks(self._next)
 
     async def _next(self) -> Any:
         while True:
-            await trio.lowlevel.checkpoint()  # one read may bring thousands of them
+            await trio.lowlevel.checkpoint()  # One read may contain thousands of events.
             try:
                 event = self._connection.next_event()
                 if event is h11.NEED_DATA:
@@ -95,12 +110,12 @@ class Exchange:
             except (h11.RemoteProtocolError, trio.BrokenResourceError) as error:
                 raise NodeError(f"the connection to the server broke: {error}") from error
             if isinstance(event, h11.ConnectionClosed):
-                raise NodeError("the server closed the connection before its answer was complete")
+                raise NodeError("the server closed the connection before its response was complete")
             return event
 
 
 class _Chunks(AsyncIterator[bytes]):
-    """Not a generator: one that is left in the middle would have to be closed by each who does."""
+    """Iterator over a response body. Unlike an async generator, it need not be closed when abandoned."""
 
     def __init__(self, next_event: Callable[[], Awaitable[Any]]) -> None:
         self._next_event = next_event
@@ -121,8 +136,11 @@ async def request(
     *,
     limit: int = LARGEST,
 ) -> Answer:
-    """Sends one request with a JSON body (None: without) and reads the whole answer. NodeError for one of more than
-    `limit` bytes."""
+    """Send one HTTP request with an optional JSON body, and read the complete response.
+
+    Raises:
+        NodeError: The connection broke, or the response exceeds `limit` bytes.
+    """
     exchange = Exchange(stream)
     data = b"" if body is None else msgspec.json.encode(body)
     await exchange.send(method, path, {"content-type": "application/json", **(headers or {})}, data)
@@ -130,10 +148,14 @@ async def request(
 
 
 async def whole(who: str, exchange: Exchange, limit: float) -> Answer:
-    """The answer with all of its body. NodeError, which names `who`, for one of more than `limit` bytes."""
+    """Read the rest of a response into memory.
+
+    Raises:
+        NodeError: The body exceeds `limit` bytes. The message names the server as `who`.
+    """
     answer = bytearray()
     async for chunk in exchange.chunks():
         answer += chunk
         if len(answer) > limit:
-            raise NodeError(f"{who} answers with more than {limit} bytes")
+            raise NodeError(f"the response from {who} is larger than {limit} bytes")
     return Answer(exchange.status, exchange.headers, bytes(answer))

@@ -1,4 +1,4 @@
-"""Connections whose other side has gone without a word."""
+"""Detect dead TCP peers with keepalive probes."""
 
 import socket
 
@@ -6,8 +6,7 @@ import trio
 
 
 def notice_death(connected: trio.socket.SocketType) -> None:
-    """Has the kernel end a connection whose other side says nothing any more, as one that lost its power: it is asked
-    after 15 s of silence, and given up after a minute."""
+    """Enable TCP keepalive on a socket: probe after 15 s of inactivity, and drop the connection after 60 s."""
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 15)
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 15)

@@ -1,6 +1,4 @@
-"""The proxies through which downloads go: `core.proxy_*`, else the environment of the daemon (spec/config-keys.md 2).
-
-Owns which server is reached through which; refuses to connect (`web.py`)."""
+"""Select the HTTP proxy for downloads from the `core.proxy_*` settings, or else from the environment."""
 
 import ipaddress
 import os
@@ -12,8 +10,11 @@ from urllib.parse import SplitResult
 
 @dataclass(frozen=True)
 class Proxies:
-    """`http` and `https`: the URL of the proxy for servers of that scheme, "" for none. `ignored`: hosts that are
-    reached directly, with commas between; `*` is all, and a domain stands for what is below it, too."""
+    """Proxy configuration for outgoing HTTP requests.
+
+    `http` and `https` are the proxy URLs per scheme, or "" for none. `ignored` is a comma-separated list of hosts to
+    reach directly, where `*` matches all hosts and a domain includes its subdomains.
+    """
 
     http: str = ""
     https: str = ""
@@ -21,7 +22,7 @@ class Proxies:
 
     @classmethod
     def of(cls, setting: Callable[[str], str]) -> Self:
-        """Those in force. `setting` gives the value of a key of the server."""
+        """Return the effective proxy configuration. `setting` looks up a server configuration key."""
         return cls(
             setting("core.proxy_http") or _environment("HTTP_PROXY"),
             setting("core.proxy_https") or _environment("HTTPS_PROXY"),
@@ -29,7 +30,7 @@ class Proxies:
         )
 
     def find(self, server: SplitResult) -> str:
-        """The URL of the proxy for a server, "" for none."""
+        """Return the proxy URL to use for a server, or "" for a direct connection."""
         proxy = {"http": self.http, "https": self.https}.get(server.scheme, "")
         if not proxy or server.hostname is None or self._is_direct(server.hostname):
             return ""

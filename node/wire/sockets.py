@@ -1,6 +1,4 @@
-"""The websockets of an operation: each is known by a secret, and comes when a client connects with it.
-
-Owns secrets and the copying between a websocket and a stream of bytes; refuses to know HTTP (`api/websockets.py`)."""
+"""Websockets of an operation, which clients connect by secret, and copying between websockets and byte streams."""
 
 import secrets
 from collections import Counter
@@ -13,23 +11,26 @@ from lxdnode.drivers.host.load import scaled_timeout
 from lxdnode.node.errors import NodeError
 
 CHUNK = 64 * 2**10
-"""Bytes of one binary message that is sent."""
+"""Maximum size in bytes of an outgoing binary message."""
 CONTROL = "control"
-"""The socket whose messages are words, in all operations that have one. The others are streams of bytes."""
+"""Name of an operation's control websocket, which carries protocol messages. The others carry byte streams."""
 NO_SECRET = "missing secret"
 END = ""
-"""The empty text message that ends a direction (spec/client.md)."""
+"""Empty text message that signals end of stream in one direction."""
 _JOIN_LIMIT = 10.0
-"""Seconds in which a client must connect what it talks through. LXD gives 5, which a busy host may need itself."""
+"""Seconds for a client to connect the required websockets. LXD allows 5, which is too short on a busy host."""
 _MOST_USES = 3
-"""Of one secret. Each socket stays until its operation ends, with the messages that nobody has read."""
+"""Maximum connections per secret. Each is kept, with its unread messages, until the operation ends."""
 NONSENSE = (ValueError, TypeError, AttributeError, KeyError, OverflowError, RecursionError)
-"""What comes of reading a control message that makes no sense, which is ignored."""
+"""Exceptions that parsing a malformed control message can raise. Such messages are ignored."""
 
 
 class Socket(Protocol):
-    """One accepted websocket. `receive` raises trio.EndOfChannel after the client's last message, `send`
-    trio.BrokenResourceError when the client has gone; `is_broken` then tells whether it went without a goodbye."""
+    """Interface of an accepted websocket.
+
+    `receive` raises trio.EndOfChannel after the client's last message, and `send` raises trio.BrokenResourceError once
+    the client has disconnected. `is_broken` is true if it did so without a close frame.
+    """
 
     @property
     def is_broken(self) -> bool: ...
@@ -40,40 +41,47 @@ class Socket(Protocol):
 
 
 def new_secret() -> str:
-    """64 hex digits (32 random bytes), spec/security.md 10."""
+    """Generate a secret of 32 random bytes, as 64 hex digits."""
     return secrets.token_hex(32)
 
 
 class Sockets:
-    """The sockets that an operation waits for, by name (`0`, `control`, `fs` ...)."""
+    """The named websockets of one operation, such as `0`, `control` or `fs`."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self.secrets = {name: new_secret() for name in names}
-        """name -> secret, as `metadata` shows them."""
+        """Secret for each websocket name, as published in the operation's metadata."""
         self._connected: dict[str, Socket] = {}
         self._uses = Counter[str]()
         self._changed = trio.Event()
         self._over = trio.Event()
 
     async def get(self, name: str) -> Socket:
-        """The socket of that name, once a client has connected it; there is no limit on the time."""
+        """Wait, without a timeout, until a client connects the named websocket, and return it."""
         while name not in self._connected:
             await self._changed.wait()
         return self._connected[name]
 
     async def join(self, *names: str) -> list[Socket]:
-        """The sockets of those names, once a client has connected them all. NodeError with LXD's words when it leaves
-        one out: nobody would ever end the operation."""
+        """Wait until a client has connected all the named websockets, and return them.
+
+        Raises:
+            NodeError: The client did not connect them in time.
+        """
         with trio.move_on_after(scaled_timeout(_JOIN_LIMIT)):
             return [await self.get(name) for name in names]
         raise NodeError("Timed out waiting for websockets to connect")
 
     def find(self, name: str) -> Socket | None:
-        """The socket of that name if it is connected now."""
+        """Return the named websocket if it is connected, otherwise None."""
         return self._connected.get(name)
 
     def check(self, secret: str) -> str:
-        """The name of the socket with a secret. NodeError with LXD's words for a wrong one, which tells nothing."""
+        """Return the name of the websocket that a secret belongs to.
+
+        Raises:
+            NodeError: The secret is missing or wrong.
+        """
         if not secret:
             raise NodeError(NO_SECRET)
         for name, known in self.secrets.items():
@@ -82,14 +90,20 @@ class Sockets:
         raise NodeError("permission denied")
 
     def count(self, name: str) -> None:
-        """Before a socket of that name is accepted. NodeError when too many were."""
+        """Count a connection attempt to the named websocket before accepting it.
+
+        Raises:
+            NodeError: The websocket's secret has been used too often.
+        """
         self._uses[name] += 1
         if self._uses[name] > _MOST_USES:
             raise NodeError(f"This secret was used {_MOST_USES} times already")
 
     async def attach(self, secret: str, socket: Socket) -> None:
-        """Hands a client's socket over, and returns when the operation needs it no more. A second one with the same
-        secret takes the place of the first (spec/security.md 10)."""
+        """Attach a client's websocket to the operation, and wait until the operation releases it.
+
+        A second connection with the same secret replaces the first.
+        """
         name = self.check(secret)
         self._connected[name] = socket
         self._changed.set()
@@ -97,13 +111,15 @@ class Sockets:
         await self._over.wait()
 
     def release(self) -> None:
-        """Lets all sockets go: the operation has ended."""
+        """Release all attached websockets because the operation has finished."""
         self._over.set()
 
 
 async def receive_into(socket: Socket, write: Callable[[bytes], Awaitable[None]]) -> None:
-    """Copies the client's messages to `write` (`stream.send_all`) until the client ends its direction; what `write`
-    cannot take now stays with the client. Returns early when the reader behind `write` has gone."""
+    """Copy a websocket client's messages to `write` until the client ends the stream or the destination closes.
+
+    A slow `write` applies backpressure to the client.
+    """
     try:
         while (message := await socket.receive()) != END:
             await write(message.encode() if isinstance(message, str) else message)
@@ -112,8 +128,13 @@ async def receive_into(socket: Socket, write: Callable[[bytes], Awaitable[None]]
 
 
 async def send_from(read: Callable[[int], Awaitable[bytes | bytearray]], socket: Socket) -> None:
-    """Copies what `read` (`stream.receive_some`) gives to the client, then ends the direction. A terminal whose last
-    user has gone ends with an error of its own. trio.BrokenResourceError when the client has gone."""
+    """Copy data from `read` to a websocket client, then send the end-of-stream message.
+
+    A broken source counts as EOF, because that is how a PTY reports that its last user has closed it.
+
+    Raises:
+        trio.BrokenResourceError: The client has disconnected.
+    """
     while True:
         try:
             data = await read(CHUNK)

@@ -1,6 +1,7 @@
-"""A trio stream over pyOpenSSL with memory BIOs: what servers and dialling members speak TLS with.
+"""TLS stream for trio, built on pyOpenSSL with memory BIOs. Used by the API server and between members.
 
-Owns encryption, and what is sent at once; refuses to choose keys, protocols or whom to trust (the context does)."""
+Keys, protocols and certificate verification are configured in the context passed in.
+"""
 
 import os
 from collections.abc import Awaitable, Callable
@@ -16,25 +17,31 @@ _SEALED = _READ + _READ // 16
 _WAITS = "waits for the other side"
 _HEAD = 5
 _AT_ONCE = 16
-"""Records that TLS is given in one step of the loop: as many as one read brings, when they are full. The smallest have
-22 bytes and cost up to 30 microseconds each."""
+"""Maximum TLS records processed per event loop step, which equals one read of full-sized records.
+
+Records can be as small as 22 bytes and cost up to 30 microseconds each.
+"""
 _MOST_SILENT = 100
-"""Records without data that the other side may send, its handshake included, beside one for a thousand with data.
-Programs that change their keys do so after millions; a stranger can do so with each record."""
+"""Maximum TLS records without application data that a peer may send, including the handshake.
+
+One more is allowed per thousand data records. Normal peers update keys only after millions of records, but an attacker
+could do so in every record.
+"""
 Step = Callable[[Callable[[], str]], Awaitable[str]]
 
 
 class Records(trio.abc.Stream):
-    """A connection whose reads bring a few records of TLS: OpenSSL does in one call whatever it is given."""
+    """Stream wrapper that returns only a few TLS records per read, to bound the time spent in one OpenSSL call."""
 
     def __init__(self, transport: trio.abc.Stream) -> None:
         self.transport_stream = transport
-        self.count = 0  # records that were handed on
+        self.count = 0  # TLS records returned so far.
         self._data = memoryview(b"")
-        self._gap = 0  # bytes that are still to come of the last of them
+        self._gap = 0  # Bytes of the last record that have not arrived yet.
 
-    async def receive_some(self, max_bytes: int | None = None) -> memoryview:  # type: ignore[override]  # no copy
-        """The next records, the last of them as far as it is there. `max_bytes` is not looked at: TLS takes all."""
+    # Avoids a copy.
+    async def receive_some(self, max_bytes: int | None = None) -> memoryview:  # type: ignore[override]
+        """Return the next few TLS records, of which the last may be incomplete. `max_bytes` is ignored."""
         while True:
             if len(self._data) >= _HEAD:
                 await trio.lowlevel.checkpoint()
@@ -67,8 +74,10 @@ class Records(trio.abc.Stream):
 
 
 class TLSStream(trio.abc.HalfCloseableStream):
-    """One side of a TLS connection over a socket: the server's, or with `dialled` the client's. Every failure of TLS is
-    trio.BrokenResourceError."""
+    """Server side of a TLS connection over a socket, or the client side if `dialled` is set.
+
+    All TLS errors are raised as trio.BrokenResourceError.
+    """
 
     def __init__(
         self,
@@ -79,8 +88,12 @@ class TLSStream(trio.abc.HalfCloseableStream):
         name: str = "",
         judge: object = None,
     ) -> None:
-        """`name` is the server's name that a dialling side asks for, "" for none. `judge` is the application data that
-        the context's callbacks find."""
+        """Wrap a socket in TLS without starting the handshake.
+
+        Args:
+            name: Server name (SNI) that a client requests, or "" for none.
+            judge: Application data made available to the context's callbacks.
+        """
         self.transport_stream = transport
         self._tls = SSL.Connection(context, None)
         self._tls.set_app_data(judge)
@@ -89,26 +102,32 @@ class TLSStream(trio.abc.HalfCloseableStream):
             self._tls.set_tlsext_host_name(name.encode())
         self._flushing = trio.Lock()
         self._records = Records(transport)
-        self._heard = 0  # records that had data
+        self._heard = 0  # Records that contained application data.
         self._rest = b""
-        self._unsent = b""  # ciphertext that the socket did not take at once
+        self._unsent = b""  # Ciphertext that the socket has not accepted yet.
 
     async def do_handshake(self, step: Step) -> None:
-        """Shakes hands; `step` runs a function, a server's in a thread: signing holds the loop for milliseconds."""
+        """Perform the TLS handshake.
+
+        Args:
+            step: Runs one handshake step. Servers use a thread, because signing would block the event loop for
+                milliseconds.
+        """
         while failure := await step(self._shake):
             await self._flush()
             if failure is not _WAITS:
                 raise trio.BrokenResourceError(f"TLS handshake failed: {failure}")
             if self._records.count > _MOST_SILENT:
-                raise trio.BrokenResourceError("TLS handshake failed: the other side sends it in crumbs")
+                raise trio.BrokenResourceError("TLS handshake failed: the peer split it into too many records")
             await self._fill()
         await self._flush()
 
     def _shake(self) -> str:
-        """One step of the handshake: what keeps it from being complete, or "".
+        """Run one TLS handshake step. Return "" if the handshake is complete, otherwise the reason why not.
 
-        Nothing is raised, since an exception would bring the frames of its thread along, and with them, in a cycle, the
-        connection. Cycles that live when the daemon sets its old objects apart (`memory.py`) are never freed."""
+        This does not raise: the traceback would form a reference cycle with the connection, and cycles that exist when
+        the garbage collector freezes objects are never freed.
+        """
         try:
             self._tls.do_handshake()
         except SSL.WantReadError:
@@ -119,19 +138,24 @@ class TLSStream(trio.abc.HalfCloseableStream):
 
     @property
     def protocol(self) -> bytes:
-        """The protocol that ALPN chose, b"" without one."""
+        """The protocol negotiated by ALPN, or b"" if there is none."""
         return self._tls.get_alpn_proto_negotiated()
 
     @property
     def certificate(self) -> bytes:
-        """The other side's certificate as DER; b"" when it presented none. Not looked into: what OpenSSL takes others
-        may refuse to read, and nobody is trusted yet."""
+        """The peer's certificate in DER format, or b"" if it presented none.
+
+        It is not parsed, because it is untrusted and other parsers may reject what OpenSSL accepts.
+        """
         shown = self._tls.get_peer_certificate()
         return b"" if shown is None else dump_certificate(FILETYPE_ASN1, shown)
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """What has arrived: many records at a time, so that an upload costs one wake per 256 KiB and not one per record
-        of 16. b"" at the end, with or without TLS's goodbye: HTTP knows its own lengths."""
+        """Return the available decrypted data, or b"" at EOF.
+
+        Many records are returned at once, so an upload costs one wakeup per 256 KiB instead of one per 16 KiB. A
+        missing close_notify is not an error, because HTTP detects truncation itself.
+        """
         while not (data := self._rest or self._decrypt()):
             if data is None:
                 return b""
@@ -142,7 +166,7 @@ class TLSStream(trio.abc.HalfCloseableStream):
         return data[:limit] if len(data) > limit else data
 
     def _decrypt(self) -> bytes | None:
-        """All that can be decrypted now; None after the other side's goodbye."""
+        """Return all data that can be decrypted now, or None after the peer's close_notify."""
         records: list[bytes] = []
         try:
             while True:
@@ -150,7 +174,9 @@ class TLSStream(trio.abc.HalfCloseableStream):
         except SSL.WantReadError:
             self._heard += len(records)
             if self._records.count - self._heard > _MOST_SILENT + self._heard // 1000:
-                raise trio.BrokenResourceError("TLS failed: the other side sends no data, but keys") from None
+                raise trio.BrokenResourceError(
+                    "TLS failed: the peer sent too many records without application data"
+                ) from None
             return b"".join(records)
         except SSL.ZeroReturnError:
             return b"".join(records) or None
@@ -160,7 +186,7 @@ class TLSStream(trio.abc.HalfCloseableStream):
             raise trio.BrokenResourceError(f"TLS failed: {error}") from error
 
     async def _fill(self) -> bool:
-        """Gives TLS what comes next; whether there was anything."""
+        """Pass the next received records to OpenSSL. Return False at EOF."""
         records = await self._records.receive_some()
         if records:
             self._tls.bio_write(records)
@@ -169,7 +195,7 @@ class TLSStream(trio.abc.HalfCloseableStream):
         return bool(records)
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """Encrypts and sends, 256 KiB at a time, behind what `send_nowait` kept."""
+        """Encrypt and send data in 256 KiB pieces, after any data buffered by `send_nowait`."""
         view = memoryview(data)
         for start in range(0, max(len(view), 1), _READ):
             try:
@@ -179,8 +205,10 @@ class TLSStream(trio.abc.HalfCloseableStream):
             await self._flush()
 
     def send_nowait(self, data: bytes) -> bool:
-        """Encrypts a message, and sends what the socket takes at once; whether that is all. The rest is sent by the
-        next `send_all`, which may be an empty one."""
+        """Encrypt data and send as much as possible without blocking. Return whether all of it was sent.
+
+        The remainder is sent by the next `send_all` call, which may pass empty data.
+        """
         try:
             self._tls.sendall(data)
         except SSL.Error as error:
@@ -188,19 +216,19 @@ class TLSStream(trio.abc.HalfCloseableStream):
         if self._flushing.locked() or self._unsent:
             return False
         sealed = self._take()
-        with suppress(OSError):  # full, or broken: then `send_all` meets the error
+        with suppress(OSError):  # Full or broken. `send_all` handles both.
             sealed = sealed[os.write(self.transport_stream.socket.fileno(), sealed) :]
         self._unsent = sealed
         return not sealed
 
     async def _flush(self) -> None:
-        """Sends what TLS has produced. One at a time: the parts must stay in order."""
+        """Send all pending ciphertext, holding a lock to keep it in order."""
         async with self._flushing:
             while data := self._take():
                 await self.transport_stream.send_all(data)
 
     def _take(self) -> bytes:
-        """All that TLS has produced, behind what of it was not sent before."""
+        """Return and clear all pending ciphertext, starting with any that was not sent earlier."""
         parts, self._unsent = [self._unsent], b""
         with suppress(SSL.WantReadError):
             parts.append(self._tls.bio_read(_SEALED))
@@ -212,7 +240,7 @@ class TLSStream(trio.abc.HalfCloseableStream):
         await self.transport_stream.wait_send_all_might_not_block()
 
     async def send_eof(self) -> None:
-        """Says goodbye, and closes the sending side of the socket."""
+        """Send a TLS close_notify and shut down the sending side of the socket."""
         with suppress(SSL.Error):
             self._tls.shutdown()
         await self._flush()

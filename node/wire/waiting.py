@@ -1,5 +1,4 @@
-"""Nurseries that nobody sees: errors come out of them as they were raised. One is for work that is given up when
-something else happens first."""
+"""trio helpers for racing tasks and unwrapping exception groups."""
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -14,7 +13,7 @@ T = TypeVar("T")
 
 @contextmanager
 def ungrouped() -> Iterator[None]:
-    """What a nursery in the block raises, without its group."""
+    """Re-raise the first exception of any exception group raised in the block, without the group."""
     try:
         yield
     except BaseExceptionGroup as group:
@@ -22,7 +21,7 @@ def ungrouped() -> Iterator[None]:
 
 
 async def unless(function: Callable[[], Awaitable[T]], *ends: Callable[[], Awaitable[object]]) -> T | None:
-    """What `function` returns, or None when one of `ends` returned first and it was cancelled."""
+    """Run `function` and return its result, or cancel it and return None if one of `ends` finishes first."""
     results: list[T] = []
 
     async def wait(end: Callable[[], Awaitable[object]], scope: trio.CancelScope) -> None:

@@ -1,8 +1,4 @@
-"""Servers that are no members, as a client sees them: dialled, known by a pinned certificate or by whom the system
-trusts, and asked over HTTP.
-
-Owns the dialling, the pin, proxies and redirects; refuses to know what is asked (one request on a stream is
-`node/wire/http.py`)."""
+"""HTTP(S) client for servers outside the cluster, with certificate pinning, proxies and redirects."""
 
 import re
 import ssl
@@ -24,22 +20,27 @@ from lxdnode.node.wire.wrapped import Wrapped
 
 _DIAL_LIMIT = 10.0
 _SILENCE = 60.0
-"""Seconds for which a server may say nothing while it is to answer: no download waits for ever."""
+"""Seconds without data from a server after which a request fails."""
 _HANDSHAKE_BYTES = 24 * 2**10
-"""That a server may send in its handshake; usual are 3 to 8 KiB. The memory that the system's OpenSSL takes for a
-certificate can grow with the square of its size: 120 MB at this one, 500 at twice as much. The loop stands while it is
-freed."""
+"""Maximum bytes that a server may send in a TLS handshake; 3 to 8 KiB is normal.
+
+OpenSSL's memory use can be quadratic in the certificate size (120 MB at this limit, 500 MB at twice that), and freeing
+it blocks the event loop.
+"""
 _REDIRECTS = 10
 _PLAIN = "%/:?#[]@!$&'()*+,;=~"
-"""What may stand in a path or query as it is."""
+"""Characters that are not percent-encoded in a path or query."""
 _HOST = re.compile("[!-~]+")
-"""What a host, with a user and a port, is made of: more would be no HTTP for a proxy."""
+"""Allowed characters of a URL's user, host and port. Others would make a proxy request invalid HTTP."""
 _MOVED = (301, 302, 303, 307, 308)
 
 
 @dataclass(frozen=True)
 class Way:
-    """How a server is reached. `certificate`: PEM that it must show, "" for whom the system trusts."""
+    """Options for connecting to a remote server.
+
+    `certificate` is the PEM certificate that the server must present, or "" to verify it against the system CAs.
+    """
 
     certificate: str = ""
     proxies: Proxies = field(default_factory=Proxies)
@@ -49,7 +50,11 @@ _STRAIGHT = Way()
 
 
 def pin(certificate: str) -> str:
-    """The fingerprint of a certificate (PEM) that a server is to show; "" for none. NodeError for what is none."""
+    """Return the fingerprint to pin for a PEM certificate, or "" if the certificate is empty.
+
+    Raises:
+        NodeError: The certificate is invalid.
+    """
     if not certificate:
         return ""
     try:
@@ -59,8 +64,12 @@ def pin(certificate: str) -> str:
 
 
 async def connect_tls(host: str, port: int, pin: str) -> trio.SSLStream[Records]:
-    """A TLS stream to the holder of the certificate with the fingerprint `pin`, or ("") to whom the system trusts.
-    OSError or trio.BrokenResourceError when nobody answers, or somebody else."""
+    """Open a TLS connection, verifying the server by the fingerprint `pin` or, if that is empty, by the system CAs.
+
+    Raises:
+        OSError: The server is unreachable.
+        trio.BrokenResourceError: The handshake or certificate verification failed.
+    """
     return await _secure(await _connect_tcp(host, port), host, pin)
 
 
@@ -71,15 +80,15 @@ async def _connect_tcp(host: str, port: int) -> trio.SocketStream:
 
 
 async def _secure(raw: trio.abc.Stream, host: str, pin: str) -> trio.SSLStream[Records]:
-    """TLS over a connection, which is closed when that fails."""
+    """Start TLS on a connection, and close the connection if that fails."""
     try:
         context = await _context(pin)
-        context.options |= ssl.OP_NO_RENEGOTIATION  # A second handshake would be computed by the loop.
+        context.options |= ssl.OP_NO_RENEGOTIATION  # A renegotiation would run in the event loop.
         stream = trio.SSLStream(Records(raw), context, server_hostname=host, https_compatible=True)
         await _shake_hands(stream)
         shown = fingerprint_of(stream.getpeercert(binary_form=True) or b"")
         if pin and shown != pin:
-            raise trio.BrokenResourceError(f"it shows the certificate {shown}, expected {pin}")
+            raise trio.BrokenResourceError(f"the server presented certificate {shown}, expected {pin}")
     except BaseException:
         await trio.aclose_forcefully(raw)
         raise
@@ -87,8 +96,14 @@ async def _secure(raw: trio.abc.Stream, host: str, pin: str) -> trio.SSLStream[R
 
 
 async def _shake_hands(stream: trio.SSLStream[Records]) -> None:
-    """In threads, which trio's own handshake has not: the keys of a server may take seconds to read (`chains.py`), and
-    Python's `ssl` cannot refuse them before. trio.BrokenResourceError when it fails, or is too long."""
+    """Perform a client TLS handshake in worker threads.
+
+    trio's own handshake runs in the event loop. Parsing a malicious server's keys can take seconds, and Python's `ssl`
+    cannot reject them beforehand.
+
+    Raises:
+        trio.BrokenResourceError: The handshake failed or exceeded the size limit.
+    """
     size = 0
     while not await trio.to_thread.run_sync(_shake, stream._ssl_object, abandon_on_cancel=True):
         await stream.transport_stream.send_all(stream._outgoing.read())
@@ -97,12 +112,16 @@ async def _shake_hands(stream: trio.SSLStream[Records]) -> None:
         else:
             stream._incoming.write_eof()
         if size > _HANDSHAKE_BYTES:
-            raise trio.BrokenResourceError(f"its TLS handshake has more than {_HANDSHAKE_BYTES} bytes")
-    await stream.do_handshake()  # It only sends what is left.
+            raise trio.BrokenResourceError(f"the server's TLS handshake has more than {_HANDSHAKE_BYTES} bytes")
+    await stream.do_handshake()  # Only sends the remaining output.
 
 
 def _shake(tls: ssl.SSLObject) -> bool:
-    """One step of a handshake; whether it is complete. trio.BrokenResourceError when it fails."""
+    """Run one TLS handshake step, and return whether the handshake is complete.
+
+    Raises:
+        trio.BrokenResourceError: The handshake failed.
+    """
     try:
         tls.do_handshake()
     except ssl.SSLWantReadError:
@@ -113,13 +132,16 @@ def _shake(tls: ssl.SSLObject) -> bool:
 
 
 def reason(error: Exception) -> str:
-    """Why a server could not be reached, in words; of a broken handshake its cause says it."""
-    return str(error) or str(error.__cause__ or "") or "no answer in time"
+    """Return a readable reason for a connection failure, using the underlying cause if the error has no message."""
+    return str(error) or str(error.__cause__ or "") or "timed out"
 
 
 async def _context(pin: str) -> ssl.SSLContext:
-    """With a pin the certificate is the whole check, as between members. Whom the system trusts is read by a thread: it
-    is a file of hundreds of certificates."""
+    """Return a TLS client context that verifies against the system CAs, or not at all if there is a pin.
+
+    The caller checks a pin after the handshake. The system CAs are loaded in a thread, because there are hundreds of
+    them.
+    """
     if not pin:
         context = await trio.to_thread.run_sync(ssl.create_default_context)
         # Python 3.13 turned this on. It rejects private CAs without a key usage extension, which LXD and curl accept.
@@ -140,11 +162,14 @@ async def exchange(
     headers: Mapping[str, str] | None = None,
     body: bytes = b"",
 ) -> AsyncIterator[Exchange]:
-    """A request to an http or https server, redirects followed, whose answer is read in chunks inside the block. Only
-    the host that was asked gets an `authorization`.
+    """Send an HTTP(S) request, following redirects, and yield the response for streaming.
 
-    NodeError when the server cannot be reached, is another one, says nothing for a minute, or leads from https to
-    http."""
+    The `authorization` header is dropped on a redirect to another host.
+
+    Raises:
+        NodeError: The server is unreachable, fails verification, sends nothing for a minute, or redirects from https to
+            http.
+    """
     asked, sent = url, dict(headers or {})
     for _ in range(_REDIRECTS):
         async with _exchange(url, way, method, sent, body) as made:
@@ -169,14 +194,20 @@ async def ask(
     headers: Mapping[str, str] | None = None,
     body: bytes = b"",
 ) -> Answer:
-    """A whole answer of at most `limit` bytes. NodeError as of `exchange`, and for one that is larger."""
+    """Send an HTTP(S) request, following redirects, and return the complete response.
+
+    Raises:
+        NodeError: The request failed, or the response exceeds `limit` bytes.
+    """
     async with exchange(url, way, method=method, headers=headers, body=body) as made:
         return await whole(url, made, limit)
 
 
 async def post(url: str, way: Way, headers: Mapping[str, str], chunks: AsyncIterator[bytes], *, limit: int) -> Answer:
-    """Sends a body, whose `content-length` is in the `headers`, and returns the answer as `ask` does. No redirect is
-    followed: the body is gone then."""
+    """POST a streamed body and return the complete response, of at most `limit` bytes.
+
+    `headers` must include `content-length`. Redirects are not followed, because the body cannot be replayed.
+    """
     async with _exchange(url, way, "POST", headers, chunks=chunks) as made:
         return await whole(url, made, limit)
 
@@ -216,7 +247,7 @@ def _split(url: str) -> SplitResult:
     if parts.scheme not in ("http", "https"):
         raise NodeError(f'Get "{url}": unsupported protocol scheme "{parts.scheme}": give a URL with https or http')
     if not parts.hostname or not _HOST.fullmatch(parts.netloc):
-        raise NodeError(f'Get "{url}": the URL names no server')
+        raise NodeError(f'Get "{url}": the URL has no valid host')
     return parts
 
 
@@ -228,7 +259,7 @@ def _moved(url: str, location: str) -> str:
 
 
 async def _connect(url: str, parts: SplitResult, proxy: str, pin: str) -> trio.abc.Stream:
-    """A stream to a server; to a proxy that passes plain requests on, or through one that is a tunnel."""
+    """Connect to a server directly or through a proxy: a plain proxy connection for http, a tunnel for https."""
     assert parts.hostname is not None, url
     called = urlsplit(proxy).netloc.rpartition("@")[2] if proxy else parts.netloc
     try:
@@ -254,7 +285,11 @@ async def _connect_proxy(proxy: str) -> trio.abc.Stream:
 
 
 async def _tunnel(proxy: str, host: str, port: int) -> trio.abc.Stream:
-    """A connection to a server through a proxy. NodeError when that refuses."""
+    """Open a CONNECT tunnel to a server through a proxy.
+
+    Raises:
+        NodeError: The proxy rejected the request.
+    """
     stream = await _connect_proxy(proxy)
     try:
         target = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -269,7 +304,7 @@ async def _tunnel(proxy: str, host: str, port: int) -> trio.abc.Stream:
 
 
 def _credentials(proxy: str) -> dict[str, str]:
-    """What a proxy is told of who asks: the user in its URL."""
+    """Return the Proxy-Authorization header for the credentials in a proxy URL, if it has any."""
     parts = urlsplit(proxy)
     if parts.username is None:
         return {}
@@ -278,11 +313,11 @@ def _credentials(proxy: str) -> dict[str, str]:
 
 
 class _Impatient(Wrapped):
-    """A stream that breaks when nothing comes for too long."""
+    """Stream wrapper that raises trio.BrokenResourceError if a read times out."""
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
         try:
             with trio.fail_after(_SILENCE):
                 return await self._stream.receive_some(max_bytes)
         except trio.TooSlowError:
-            raise trio.BrokenResourceError(f"nothing came for {_SILENCE:g} s") from None
+            raise trio.BrokenResourceError(f"no data received for {_SILENCE:g} s") from None

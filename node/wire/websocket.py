@@ -1,6 +1,4 @@
-"""The client's end of a websocket, at a server that may be hostile.
-
-Owns what such a server can have this side keep and compute; refuses to dial, and to know how long it may take."""
+"""Websocket client that limits the memory and CPU time that a malicious server can make it use."""
 
 from contextlib import suppress
 from typing import Any
@@ -16,30 +14,34 @@ from wsproto.utilities import LocalProtocolError
 from lxdnode.node.wire import heads
 
 _LARGEST = 16 << 20
-"""Bytes of one message: LXD's streams have up to 4 MiB."""
+"""Maximum message size in bytes. LXD sends messages of up to 4 MiB."""
 _READ = 256 * 1024
 _SMALL = 256
-"""Bytes that a part of a message counts at least: each is kept until the last one has come."""
+"""Minimum size counted for a message fragment, since each is buffered until the message is complete."""
 _LONGEST_REFUSAL = 4096
-"""Bytes that are read of why a server refuses."""
+"""Maximum bytes read from the body of a rejected handshake."""
 
 
 class _Connection(WebSocketConnection):
-    """trio-websocket's, for a server that may be hostile. That one goes through all frames of a read in one turn of the
-    loop, also through thousands of empty ones, and keeps any number of them, and of a refusal."""
+    """trio-websocket connection hardened against a malicious server.
+
+    The base class processes all frames of a read without yielding, even thousands of empty ones, and buffers fragments
+    and rejection bodies without limit.
+    """
 
     async def begin(self, nursery: trio.Nursery) -> None:
-        """Asks for the websocket, and has it read in the nursery."""
+        """Start the reader task in `nursery`, and wait for the websocket handshake to complete."""
         nursery.start_soon(self._read)
         await self._open_handshake.wait()
 
     async def _read(self) -> None:
         try:
             await self._reader_task()
-        except h11.LocalProtocolError as error:  # The library wants to refuse a bad answer, as only a server can.
-            raise HandshakeError("its answer is malformed") from error
+        # The library tries to reject a bad response, which only a server can do.
+        except h11.LocalProtocolError as error:
+            raise HandshakeError("the server's handshake response is malformed") from error
         if not self._open_handshake.is_set():
-            raise HandshakeError("the connection has ended before it was accepted")
+            raise HandshakeError("the connection was closed before the websocket was accepted")
 
     async def _handle_message_event(self, event: BytesMessage | TextMessage) -> None:
         if len(event.data) < _SMALL and not event.message_finished:
@@ -49,7 +51,7 @@ class _Connection(WebSocketConnection):
 
     async def _handle_ping_event(self, event: Ping) -> None:
         await trio.lowlevel.checkpoint()
-        with suppress(LocalProtocolError):  # We have said goodbye, and may send nothing more.
+        with suppress(LocalProtocolError):  # We have sent a close frame and may send nothing more.
             await super()._handle_ping_event(event)
 
     async def _handle_pong_event(self, event: Pong) -> None:
@@ -58,7 +60,8 @@ class _Connection(WebSocketConnection):
 
     async def _handle_close_connection_event(self, event: CloseConnection) -> None:
         await super()._handle_close_connection_event(event)
-        if self._wsproto.state is not ConnectionState.CLOSED:  # No frame has come, and all that follows would be kept.
+        # No close frame was received, and all further data would be buffered.
+        if self._wsproto.state is not ConnectionState.CLOSED:
             self._reader_running = False
 
     async def _handle_reject_data_event(self, event: RejectData) -> None:
@@ -67,7 +70,10 @@ class _Connection(WebSocketConnection):
 
 
 async def upgrade(nursery: trio.Nursery, stream: Any, host: str, resource: str) -> WebSocketConnection:
-    """A websocket over a stream, which is read in the nursery. Out of that comes HandshakeError when there is none."""
+    """Open a client websocket over a stream, with its reader task running in `nursery`.
+
+    If the handshake fails, HandshakeError is raised from the nursery.
+    """
     client = WSConnection(ConnectionType.CLIENT)
     client.handshake._h11_connection = heads.Connection(h11.CLIENT)
     connection = _Connection(

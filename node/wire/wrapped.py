@@ -1,10 +1,10 @@
-"""A stream that passes all on to another one, for those that differ from it only in how they receive."""
+"""Base class for streams that wrap another stream and change only how data is received."""
 
 import trio
 
 
 class Wrapped(trio.abc.Stream):
-    """A subclass has `receive_some`."""
+    """Stream that delegates sending and closing to another stream. Subclasses implement `receive_some`."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self._stream = stream

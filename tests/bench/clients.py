@@ -1,8 +1,7 @@
-"""The clients of `scripts/load`, a process for each kind: they ask as fast or as often as they are told, and print
-what they saw as JSON.
+"""Load generators for `scripts/load`. Each kind runs as its own process and prints its results as JSON.
 
-Owns the asking; refuses to start daemons and to judge (`load.py` does). Threads and plain sockets: a client that costs
-a fifth of what it measures."""
+They use threads and plain sockets, so that a client costs about a fifth of the server that it measures.
+"""
 
 import itertools
 import json
@@ -20,20 +19,20 @@ from pathlib import Path
 from typing import Any
 
 KEPT = 5
-"""Profiles that each creator leaves alive: the oldest goes when there are more."""
+"""Number of profiles that each creator keeps. Beyond that, it deletes its oldest."""
 LIMIT = 30.0
-"""Seconds that a client waits for an answer."""
+"""Response timeout in seconds."""
 
 
 class Record:
-    """What the threads of one process saw: seconds and errors by kind of request."""
+    """The latencies and errors of one process's threads, by kind of request."""
 
     def __init__(self) -> None:
         self._seconds: dict[str, list[float]] = {}
         self._errors: Counter[str] = Counter()
 
     def measure(self, kind: str, ask: Callable[[], Any]) -> Any:
-        """Asks and keeps how long it took. None when it failed, which is kept by its words."""
+        """Send a request and record its latency. On failure, count the error message and return None."""
         began = time.monotonic()
         try:
             answer = ask()
@@ -54,18 +53,23 @@ def _row(values: list[float]) -> dict[str, float]:
 
 
 class Refused(Exception):
-    """The daemon's own words, and its status."""
+    """An error response from the daemon."""
 
 
 class Client:
-    """A kept connection to a unix socket; a new one after a failure."""
+    """A persistent connection to a Unix socket, reopened after a failure."""
 
     def __init__(self, path: str) -> None:
         self._path = path
         self._socket: socket.socket | None = None
 
     def ask(self, method: str, path: str, body: object = None) -> bytes:
-        """The body of the answer. Refused, OSError."""
+        """Send a request and return the response body.
+
+        Raises:
+            Refused: The daemon returned an error.
+            OSError: The connection failed.
+        """
         data = b"" if body is None else json.dumps(body).encode()
         try:
             return self._exchange(f"{method} {path} HTTP/1.1\r\nHost: l\r\nContent-Length: {len(data)}\r\n\r\n", data)
@@ -93,7 +97,7 @@ class Client:
 
 
 def create(end: float, sockets: Sequence[str], count: int) -> dict[str, Any]:
-    """`count` threads that make profiles and delete their older ones; tells which must be there at the end."""
+    """Create and delete profiles in `count` threads, and report which must exist at the end."""
     record, alive, gone = Record(), set[str](), set[str]()
 
     def run(number: int) -> None:
@@ -117,7 +121,7 @@ def create(end: float, sockets: Sequence[str], count: int) -> dict[str, Any]:
 
 
 def connect(end: float, addresses: Sequence[str], pair: str, rate: float) -> dict[str, Any]:
-    """`rate` new TLS connections a second, each for one GET: at their times, whatever became of those before."""
+    """Open `rate` TLS connections per second, each for one GET, on a fixed schedule."""
     record, context = Record(), _context(pair)
     schedule = itertools.count()
     began = time.time()
@@ -139,7 +143,7 @@ def connect(end: float, addresses: Sequence[str], pair: str, rate: float) -> dic
 
 
 def look(end: float, sockets: Sequence[str]) -> dict[str, Any]:
-    """Full lists from one member after the other, each second."""
+    """List all containers and profiles once a second, from each member in turn."""
     record, clients = Record(), [Client(path) for path in sockets]
     for turn in itertools.count():
         if time.time() > end:
@@ -152,7 +156,7 @@ def look(end: float, sockets: Sequence[str]) -> dict[str, Any]:
 
 
 def upload(address: str, pair: str, image: str) -> dict[str, Any]:
-    """One image over TLS, its operation included."""
+    """Upload one image over TLS and wait for its operation."""
     record = Record()
     host, port = address.split(":")
 

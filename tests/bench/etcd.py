@@ -1,7 +1,8 @@
-"""etcd of Debian as the peer of `scripts/bench store`: three members, and clients of its JSON gateway and of gRPC.
+"""A three-member cluster of Debian's etcd, with JSON gateway and gRPC clients, for `scripts/bench store`.
 
-Owns its processes and the clients; refuses to compare (`store.py` does). The clients are cheap: the gateway's is one
-loop over plain sockets, and gRPC's messages are put together by hand, so no code of etcd's is needed."""
+The clients are lightweight. The gateway client is one loop over plain sockets, and the gRPC messages are encoded by
+hand, so no etcd library is needed.
+"""
 
 import asyncio
 import json
@@ -17,11 +18,11 @@ from typing import Any
 
 from tests.harness.daemons import within
 
-KEYS = 100  # of each client, written in turn
+KEYS = 100  # Keys per client, written in turn.
 
 
 class Etcd:
-    """Three members on this machine, with TLS between them; `client_ports[i]` is where member i serves clients."""
+    """Three local members with TLS between them. Member i serves clients on `client_ports[i]`."""
 
     def __init__(self, folder: Path, peer_ports: list[int], client_ports: list[int]) -> None:
         self.client_ports = client_ports
@@ -37,7 +38,7 @@ class Etcd:
                 self._processes.append(subprocess.Popen(command, stdout=output, stderr=output))
 
     def leader(self) -> int:
-        """The place of the leader among the members, once there is one."""
+        """Wait for a leader and return its index among the members."""
 
         def find() -> int | None:
             for place, port in enumerate(self.client_ports):
@@ -68,7 +69,7 @@ def _ask(port: int, path: str) -> Any:
 
 
 class _Gateway:
-    """One client, with one request under way."""
+    """A JSON gateway client with one request in flight."""
 
     def __init__(self, port: int, number: int, size: int) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port))
@@ -84,7 +85,7 @@ class _Gateway:
         self._sent += 1
 
     def receive(self) -> float | None:
-        """The seconds that the request took, when its answer is complete."""
+        """Read from the socket and return the request's latency in seconds once the response is complete."""
         self._data += self.socket.recv(65536)
         head, found, body = self._data.partition(b"\r\n\r\n")
         if not found or len(body) < int(head.lower().partition(b"content-length: ")[2].partition(b"\r\n")[0]):
@@ -101,7 +102,7 @@ def _put(client: int, key: int, size: int) -> bytes:
 
 
 def measure_gateway(port: int, clients: int, seconds: float, size: int) -> list[float]:
-    """The seconds that each put took, of clients that each do one after the other."""
+    """Run clients that each send puts in sequence, and return the latency of every put in seconds."""
     took: list[float] = []
     with selectors.DefaultSelector() as selector:
         for number in range(clients):
@@ -123,12 +124,12 @@ def measure_gateway(port: int, clients: int, seconds: float, size: int) -> list[
 
 
 def measure_grpc(port: int, clients: int, seconds: float, size: int) -> list[float]:
-    """Like `measure_gateway`, by gRPC over one channel."""
+    """Like `measure_gateway`, but over one gRPC channel."""
     return asyncio.run(_measure_grpc(port, clients, seconds, size))
 
 
 async def _measure_grpc(port: int, clients: int, seconds: float, size: int) -> list[float]:
-    import grpc.aio  # not a part of the tests' environment
+    import grpc.aio  # Not installed in the test environment.
 
     took: list[float] = []
     until = time.perf_counter() + seconds
@@ -148,7 +149,7 @@ async def _measure_grpc(port: int, clients: int, seconds: float, size: int) -> l
 
 
 def _field(number: int, value: bytes) -> bytes:
-    """A field of bytes, up to 16 KiB, as protobuf has it."""
+    """Encode a protobuf bytes field of up to 16 KiB."""
     low, high = len(value) & 127, len(value) >> 7
     length = bytes([low | 128, high]) if high else bytes([low])
     return bytes([number << 3 | 2]) + length + value

@@ -1,6 +1,4 @@
-"""What a daemon costs its host: memory and processor time, of it and the processes that it started.
-
-Owns reading /proc; refuses to know what a daemon does."""
+"""Measure the memory and CPU use of a daemon and its child processes from /proc."""
 
 import os
 import time
@@ -10,7 +8,7 @@ _TICK = os.sysconf("SC_CLK_TCK")
 
 
 class Footprint:
-    """Memory and processor time of a process and its direct children, since it was made."""
+    """The memory and CPU time of a process and its direct children since this object was created."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
@@ -23,12 +21,12 @@ class Footprint:
         return [self._pid, *map(int, children)]
 
     def pss(self) -> float:
-        """MiB: shared pages are counted in parts."""
+        """Return the proportional set size in MiB."""
         lines = [Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines() for pid in self.processes]
         return sum(int(line.split()[1]) for found in lines for line in found if line.startswith("Pss:")) / 1024
 
     def cpu(self) -> float:
-        """Of one processor, since this was made: 1.0 is all of one."""
+        """Return the mean CPU use since this object was created, where 1.0 is one full CPU."""
         return (self._seconds() - self._used) / (time.monotonic() - self._began)
 
     def _seconds(self) -> float:

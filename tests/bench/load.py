@@ -1,7 +1,7 @@
-"""`scripts/load`: three real members under creators, new connections, lists and an upload, all at once (issue: a
-cluster must keep its leader, and lose nothing, however busy it is).
+"""`scripts/load`: run three real members under concurrent writes, connections, listings and an upload (load test).
 
-Owns the cluster and the verdict; refuses to be a client (`clients.py`)."""
+However busy it is, the cluster must keep its leader and lose no acknowledged write.
+"""
 
 import argparse
 import json
@@ -26,7 +26,7 @@ LIMIT_MS = 100.0
 
 
 class Noise:
-    """A file of bytes that do not compress."""
+    """A file-like source of incompressible bytes."""
 
     def read(self, size: int) -> bytes:
         return os.urandom(size)
@@ -76,7 +76,7 @@ def _run(cluster: Cluster, directory: Path, options: argparse.Namespace) -> int:
 
 
 def _furnish(cluster: Cluster, directory: Path, options: argparse.Namespace) -> None:
-    """Containers for the lists, an image for the upload, a client certificate."""
+    """Create the containers to list, the image to upload and a client certificate."""
     pair = keypair.make()
     keypair.save(directory, "client", pair)
     body = "".join(line for line in pair.certificate.splitlines() if not line.startswith("-----"))
@@ -109,7 +109,7 @@ def _clients(
 
 
 def _start(cluster: Cluster, kind: str, wanted: dict[str, Any]) -> subprocess.Popen[bytes]:
-    """A client beside the first member: every other one is as far away as it would be in a network."""
+    """Start a client on the first member's host, so that it reaches the other members over the network."""
     host = cluster[1].host
     assert host is not None
     command = [*host.enter, sys.executable, "-m", "tests.bench.clients", kind, json.dumps(wanted)]
@@ -129,7 +129,7 @@ def _lateness(cluster: Cluster) -> list[list[int]]:
 
 
 def _show_lateness(cluster: Cluster, before: list[list[int]]) -> bool:
-    """Prints how late Raft's steps began; whether p99.9 is above the limit anywhere."""
+    """Print the event-loop lag of Raft steps and return whether p99.9 exceeds the limit on any member."""
     late = False
     for member, old in zip(cluster.members, before, strict=True):
         shown = member.get("/internal/cluster/status")["lateness"]
@@ -143,7 +143,7 @@ def _show_lateness(cluster: Cluster, before: list[list[int]]) -> bool:
 
 
 def _quantile(counts: list[int], bounds: list[float], quantile: float) -> float:
-    """The upper bound of the bucket in which a quantile lies."""
+    """Return the upper bound of the bucket that contains a quantile."""
     wanted, total = quantile * sum(counts), 0
     for count, bound in zip(counts, bounds, strict=True):
         total += count
@@ -153,7 +153,7 @@ def _quantile(counts: list[int], bounds: list[float], quantile: float) -> float:
 
 
 def _lost(cluster: Cluster, seen: list[dict[str, Any]]) -> set[str]:
-    """Profiles that were acknowledged and are not there on some member, and those that are there although deleted."""
+    """Return the profiles whose acknowledged creation or deletion is missing on some member."""
     alive = {name for one in seen for name in one.get("alive", [])}
     gone = {name for one in seen for name in one.get("gone", [])}
     lost = set()

@@ -1,6 +1,4 @@
-"""`scripts/bench memory`: whether the memory of members stays as it is under a steady trickle of writes.
-
-Owns the writer and the table; what a member's memory is, says `footprint.py`."""
+"""`scripts/bench memory`: check that the members' memory use stays flat under a steady rate of writes."""
 
 import argparse
 import os
@@ -13,12 +11,12 @@ from tests.bench.footprint import Footprint
 from tests.harness.daemons import Cluster, Daemon
 
 KEYS = 50
-INDEXES = 18_000  # after so many writes the log in memory is full; answers, 50 bytes each, are not yet
-GROWTH = 2.0  # MiB that the second half of the time after that may have more than the first, in the mean
+INDEXES = 18_000  # After this many writes the in-memory log is full; the result cache (50 bytes per entry) is not yet.
+GROWTH = 2.0  # MiB by which the mean of the second half of the remaining time may exceed that of the first.
 
 
 def main() -> int:
-    """0 when no member grew after the first minutes."""
+    """Return 0 if no member's memory grew after the warm-up."""
     parser = argparse.ArgumentParser(prog="scripts/bench memory", description=__doc__)
     parser.add_argument("--minutes", type=int, default=35, help="(default: 35)")
     parser.add_argument("--rate", type=float, default=20.0, help="writes a second (default: 20)")
@@ -59,7 +57,7 @@ def _run(cluster: Cluster, minutes: int, rate: float) -> int:
 
 
 def _write(member: Daemon, seconds: float, rate: float) -> None:
-    """One after the other; when that is slower than `rate`, as many as it gives."""
+    """Write sequentially at `rate` per second, or as fast as the member allows if that is slower."""
     began, number = time.monotonic(), 0
     while (due := began + number / rate) < began + seconds and time.monotonic() < began + seconds:
         time.sleep(max(0.0, due - time.monotonic()))
@@ -68,7 +66,7 @@ def _write(member: Daemon, seconds: float, rate: float) -> None:
 
 
 def _growth(sizes: list[float]) -> float:
-    """By how much the second half is above the first, in the mean."""
+    """Return the mean of the second half minus the mean of the first."""
     half = len(sizes) // 2
     return sum(sizes[-half:]) / half - sum(sizes[:half]) / half if half else 0.0
 

@@ -1,8 +1,8 @@
-"""`scripts/bench migration`: what a container with snapshots costs on its way to another server's pool on btrfs: as
-streams, from a pool on btrfs, and by rsync, from one that is a directory. Then the servers become members of one
-cluster, and it moves from btrfs to btrfs, and back after a small change.
+"""`scripts/bench migration`: measure the transfer of a container with snapshots to another server's btrfs pool.
 
-Owns the container and the table; refuses to be the daemons."""
+The container is copied as btrfs streams from a btrfs pool, and with rsync from a dir pool. The servers then form a
+cluster, and the container moves from btrfs to btrfs, and back after a small change.
+"""
 
 import argparse
 import os
@@ -49,7 +49,7 @@ def main() -> int:
 
 
 def _join(cluster: Cluster) -> None:
-    """Has the first one's client know both servers, and an image."""
+    """Add both servers as remotes of the first one's client, and import an image."""
     one = cluster[1]
     for server in cluster.members:
         server.patch("/1.0", {"config": {"core.https_address": server.address, "core.trust_password": PASSWORD}})
@@ -84,7 +84,7 @@ def _move(cluster: Cluster, files: int) -> dict[str, tuple[float, ...]]:
 
 
 def _fill(server: Daemon, files: int) -> None:
-    """A twentieth of the files is written anew after each snapshot."""
+    """Write the files and take the snapshots, rewriting 5% of the files after each snapshot."""
     for number in range(files):
         _write(server, number)
     for snapshot in range(SNAPSHOTS):
@@ -94,7 +94,7 @@ def _fill(server: Daemon, files: int) -> None:
 
 
 def _timed(cluster: Cluster, target: Daemon, *words: str) -> tuple[float, ...]:
-    """Of a command of `lxc`: seconds, bytes that were sent, and bytes that are taken at the target."""
+    """Run an `lxc` command and return its duration in seconds, the bytes sent and the bytes used on the target."""
     before, began = cluster.switch.passed(1), time.monotonic()
     cluster[1].lxc(*words, timeout=600)
     seconds, sent = time.monotonic() - began, cluster.switch.passed(1) - before

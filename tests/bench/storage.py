@@ -1,6 +1,4 @@
-"""`scripts/bench storage`: what containers in a pool cost, beside LXD 5.0.2 on the same disk, alternating.
-
-Owns the pools, the rows and the table; refuses to be the daemons (`tests/harness/lxd.py`)."""
+"""`scripts/bench storage`: time container operations on lxd-node and LXD 5.0.2, alternating on the same disk."""
 
 import argparse
 import hashlib
@@ -23,7 +21,7 @@ DRIVERS = ("btrfs", "dir")
 AT_ONCE = 8
 CONTAINERS = "/1.0/containers"
 Times = dict[tuple[str, str], list[float]]
-"""By row and server, the milliseconds of each time."""
+"""The durations in milliseconds, by table row and server."""
 
 
 def main() -> int:
@@ -75,7 +73,7 @@ def _measure(driver: str, servers: dict[str, Daemon], options: argparse.Namespac
 
 
 class Pool:
-    """A pool of one server, by the name of its driver."""
+    """A pool on one server, named after its driver."""
 
     def __init__(self, server: Daemon, driver: str) -> None:
         self._server = server
@@ -84,19 +82,19 @@ class Pool:
         server.post("/1.0/storage-pools", {"name": driver, "driver": driver, "config": config})
 
     def take(self, image: bytes) -> None:
-        """Gives the server an image, and makes a first container of it: the image may be unpacked for that."""
+        """Import an image and create a first container from it, which may unpack the image."""
         self._server.ask("POST", "/1.0/images", image)
         self.create(hashlib.sha256(image).hexdigest(), "first")
         self._server.delete(f"{CONTAINERS}/first")
 
     def create(self, fingerprint: str, name: str) -> None:
-        """Makes a container of an image."""
+        """Create a container from an image."""
         root = {"type": "disk", "path": "/", "pool": self._driver}
         source = {"type": "image", "fingerprint": fingerprint}
         self._server.post(CONTAINERS, {"name": name, "source": source, "devices": {"root": root}})
 
     def lives(self, fingerprint: str) -> dict[str, float]:
-        """The life of a container, and of several at once: the milliseconds of each part."""
+        """Time each step in the life cycle of one container, and of several at once, in milliseconds."""
         server, url = self._server, f"{CONTAINERS}/c1"
         names = [f"c{number}" for number in range(2, 2 + AT_ONCE)]
         copy = {"name": names[0], "source": {"type": "copy", "source": "c1"}}
@@ -117,7 +115,7 @@ class Pool:
             }
 
     def empty(self) -> None:
-        """Removes it with all that is in it."""
+        """Delete the pool and all containers and images."""
         for url in self._server.get(CONTAINERS):
             self._server.delete(url)
         for url in self._server.get("/1.0/images"):
@@ -126,8 +124,11 @@ class Pool:
 
 
 def timed(work: Callable[[], object]) -> float:
-    """The milliseconds that some work takes. It begins with all on the disk: LXD leaves its files in memory, so that
-    the next sync of lxd-node would write them, and removing them would cost LXD no disk at all."""
+    """Sync all file systems, run `work` and return its duration in milliseconds.
+
+    LXD leaves its files in the page cache. Without the sync, lxd-node's next sync would write them, and deleting them
+    would cost LXD no disk I/O.
+    """
     os.sync()
     began = time.perf_counter()
     work()

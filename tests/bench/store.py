@@ -1,7 +1,7 @@
-"""`scripts/bench store`: commits at the log's interface beside etcd's, each with three members, TLS between them and
-fsync, one after the other on this machine.
+"""`scripts/bench store`: compare commits at the Raft log's interface with etcd's.
 
-Owns our processes, the table and its bars; refuses to be etcd (`etcd.py`) or a member (`store_member.py`)."""
+The two run in turn on this machine, each with three members, TLS between them and fsync.
+"""
 
 import argparse
 import json
@@ -31,13 +31,14 @@ ROOT = Path(__file__).parents[2]
 MEMBERS = (1, 2, 3)
 CLIENTS = (1, 64)
 SIZE = 300
-THROUGHPUT, LATENCY = 2.5, 1.0  # through the leader, against the gateway: at least, at 64 clients; at most, at one
+# Ratios to etcd's JSON gateway, through the leader: minimum throughput at 64 clients, maximum latency at one.
+THROUGHPUT, LATENCY = 2.5, 1.0
 Results = dict[tuple[str, str, int], list[list[float]]]
-"""By what was measured, through which member and with how many clients: for each round the seconds of each commit."""
+"""The commit latencies of each round in seconds, by store, member role and number of clients."""
 
 
 class Store:
-    """Three members of ours; each command is answered by one line."""
+    """Three lxd-node Raft members as subprocesses. Each command gets a one-line response."""
 
     def __init__(self, folder: Path, ports: list[int]) -> None:
         keypair.save(folder, "server", keypair.make(["127.0.0.1"]))
@@ -56,7 +57,7 @@ class Store:
         ]
 
     def leader(self) -> int:
-        """The place of the leader among the members, once there is one."""
+        """Wait for a leader and return its index among the members."""
         found = lambda: [place + 1 for place in range(len(MEMBERS)) if self._ask(place, "leads")]  # noqa: E731
         return int(within(30, "a member leads", found)[0]) - 1
 
@@ -78,7 +79,7 @@ class Store:
 
 
 def main() -> int:
-    """0 when the bars hold."""
+    """Return 0 if the performance targets are met."""
     parser = argparse.ArgumentParser(prog="scripts/bench store", description=__doc__)
     parser.add_argument("--rounds", type=int, default=3, help="the median of them counts (default: 3)")
     parser.add_argument("--seconds", type=float, default=4.0, help="of each measurement (default: 4)")
@@ -132,7 +133,7 @@ def _free_ports(count: int) -> list[int]:
 
 
 def _print(results: Results, seconds: float) -> int:
-    """The table, and whether the bars hold."""
+    """Print the results table and return 0 if the performance targets are met."""
     rate = {key: median(len(took) / seconds for took in rounds) for key, rounds in results.items()}
     p50 = {key: median(median(took) for took in rounds) * 1000 for key, rounds in results.items()}
     p99 = {

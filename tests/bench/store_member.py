@@ -1,7 +1,9 @@
-"""A process that is one raft member, linked over TLS as the daemon is, with its clients inside, at the log's interface.
+"""One Raft member as a process, connected over TLS like the daemon, with built-in clients of the log.
 
-`python -m tests.bench.store_member NUMBER FOLDER PORT...`, a port for each member; FOLDER holds server.crt and .key.
-Reads lines: `measure CLIENTS SECONDS BYTES` is answered by a line of JSON, `leads` by true or false."""
+Usage: `python -m tests.bench.store_member NUMBER FOLDER PORT...`, with one port per member. FOLDER holds server.crt and
+server.key. The process reads commands from stdin: `measure CLIENTS SECONDS BYTES` prints a line of JSON, and `leads`
+prints true or false.
+"""
 
 import json
 import os
@@ -24,11 +26,11 @@ from lxdnode.raft.errors import HelloRefused
 from lxdnode.raft.log import Log
 from lxdnode.raft.transaction import Put, Transaction
 
-KEYS = 100  # of each client, written in turn
+KEYS = 100  # Keys per client, written in turn.
 
 
 class Member:
-    """One member; `run` takes part until its standard input ends."""
+    """One Raft member. `run` serves until stdin is closed."""
 
     def __init__(self, number: int, folder: Path, ports: list[int]) -> None:
         self._number = number
@@ -87,7 +89,7 @@ class Member:
         return took
 
     async def _write(self, client: int, until: float, size: int, took: list[float]) -> None:
-        """One write after the other; the time of each, in seconds."""
+        """Commit writes in sequence and append the latency of each, in seconds, to `took`."""
         number = 0
         while (began := trio.current_time()) < until:
             put = Put("bench", "", f"{client}-{number % KEYS}", randbytes(size))

@@ -1,4 +1,4 @@
-"""Real clients of today against a cluster: what they install and how they are asked is theirs, not ours."""
+"""Run current releases of real clients (pylxd's integration suite and Ansible) against a cluster."""
 
 import shutil
 import subprocess
@@ -13,14 +13,14 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 KEPT = ROOT / ".clients"
 PYLXD, ANSIBLE = "pylxd==2.4.2", "ansible==12.3.0"
 _BUNDLES = ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "SSL_CERT_FILE")
-"""Variables by which requests would forget the certificate that pylxd pins."""
+"""Variables that would make requests ignore the certificate that pylxd pins."""
 
 _NOT_IN_CLUSTERS = ("--deselect", "integration/test_networks.py::TestNetwork::test_rename")
-"""What LXD refuses in a cluster, too."""
+"""Tests of operations that LXD also rejects in a cluster."""
 
 
 def main() -> int:
-    """Runs all, and returns how many failed."""
+    """Run the clients and return the number that failed."""
     directory = Path(tempfile.mkdtemp(prefix="lxdn-clients-", dir="/tmp"))
     directory.chmod(0o711)
     cluster = Cluster(directory / "c", 3, "lxdncl", "10.93.0")
@@ -44,14 +44,14 @@ def _form(cluster: Cluster) -> None:
         networks=[{"name": "lxdbr0", "config": {"ipv4.address": "10.92.0.1/24", "ipv6.address": "none"}}],
         profiles=[{"name": "default", "devices": {"root": root, "eth0": nic}}],
     )
-    # The suite asks 127.0.0.1 as well.
+    # The pylxd suite also connects to 127.0.0.1.
     own = cluster[2]
     own.patch("/1.0", {"config": {"cluster.https_address": own.address}})
     own.patch("/1.0", {"config": {"core.https_address": ":8443", "core.trust_password": "password"}})
 
 
 def _environment(name: str, package: str) -> Path:
-    """The environment of a client, made once."""
+    """Return the virtual environment of a client, creating it on first use."""
     folder = KEPT / name
     if not (folder / "done").exists():
         shutil.rmtree(folder, ignore_errors=True)
@@ -69,7 +69,7 @@ def _run(member: Daemon, home: Path, *argv: str | Path, cwd: Path) -> bool:
 
 
 def _pylxd(member: Daemon, directory: Path) -> bool:
-    """The suite is in the source package alone."""
+    """Run pylxd's integration suite, which ships only in the source distribution."""
     folder = _environment("pylxd", PYLXD)
     source = folder / "source"
     if not list(source.glob("pylxd-*/integration")):
@@ -80,7 +80,7 @@ def _pylxd(member: Daemon, directory: Path) -> bool:
     config = home / "snap/lxd/common/config"
     (config / "servercerts").mkdir(parents=True)
     shutil.copy(member.directory / "cluster.crt", config / "servercerts/127.0.0.1.crt")
-    member.lxc("remote", "add", "nobody", "127.0.0.1:1", check=False)  # Makes the client's key.
+    member.lxc("remote", "add", "nobody", "127.0.0.1:1", check=False)  # Generates the client's key.
     for name in ("client.crt", "client.key"):
         shutil.copy(Path(member.environment["LXD_CONF"]) / name, config / name)
     suite = next(source.glob("pylxd-*/integration")).parent
@@ -90,7 +90,7 @@ def _pylxd(member: Daemon, directory: Path) -> bool:
 
 
 def _ansible(member: Daemon, directory: Path) -> bool:
-    """The playbook runs twice, and checks itself that nothing changes the second time."""
+    """Run the playbook twice. The playbook itself checks that the second run changes nothing."""
     folder, home = _environment("ansible", ANSIBLE), directory / "ansible"
     home.mkdir()
     image = member.ask("POST", "/1.0/images", unified(assemble(find_busybox())))["metadata"]["fingerprint"]

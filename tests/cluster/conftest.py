@@ -1,6 +1,4 @@
-"""Fixtures of the cluster tests: daemons in network namespaces, and an image for them.
-
-A module shares one server or cluster, since making one takes seconds; each test names what it makes after itself."""
+"""Fixtures of the integration tests: daemons in network namespaces and a test image."""
 
 import os
 import sys
@@ -17,7 +15,7 @@ from tests.harness.daemons import PASSWORD, Cluster, Daemon
 from tests.harness.namespaces import Host
 
 PREFIX = f"lt{os.getpid():x}"
-"""Of the namespaces: two runs of the tests at a time do not meet."""
+"""Prefix of the network namespace names. The PID keeps concurrent test runs apart."""
 POOL = {"name": "default", "driver": "dir"}
 BRIDGE = {
     "name": "lxdbr0",
@@ -34,12 +32,12 @@ PROFILE: dict[str, Any] = {
 
 
 _LAST_WORDS = 2500
-"""Characters of a daemon's log in the report of a test that failed."""
+"""Number of characters of a daemon's log to include in a failure report."""
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Adds what the daemons said last to the report of a test that failed: they are gone when somebody reads it."""
+    """Add the tail of each daemon's log to a failure report, because teardown deletes the logs."""
     report = yield
     if report.failed:
         fixtures = getattr(item, "funcargs", {}).values()
@@ -50,7 +48,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 
 def three_running(program: str, directory: Path, letter: str) -> Generator[Cluster, None, None]:
-    """For a fixture: three members with a pool and no network, whose daemon is a program in Python."""
+    """Yield a three-member cluster with a pool and no network, running `program` as the daemon."""
     made = Cluster(directory / letter, 3, PREFIX + letter)
     for member in made.members:
         member.program = [sys.executable, "-c", program]
@@ -63,7 +61,7 @@ def three_running(program: str, directory: Path, letter: str) -> Generator[Clust
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
-    """Three members with a pool, a bridge and the default profile."""
+    """A three-member cluster with a pool, a bridge and the default profile."""
     made = Cluster(directory / "c", 3, PREFIX + "c")
     try:
         yield made.start().form(storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE])
@@ -73,7 +71,7 @@ def cluster(directory: Path) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def server(directory: Path) -> Iterator[Daemon]:
-    """One server that is not clustered, in a namespace of its own, with a pool, a bridge and the default profile."""
+    """A standalone server in its own namespace, with a pool, a bridge and the default profile."""
     made = Cluster(directory / "s", 1, PREFIX + "s", "10.96.0")
     try:
         made.start()
@@ -89,19 +87,19 @@ def server(directory: Path) -> Iterator[Daemon]:
 
 @pytest.fixture(scope="session")
 def image() -> bytes:
-    """The busybox image as one tarball."""
+    """The busybox image as a unified tarball."""
     return unified(assemble(find_busybox()))
 
 
 @pytest.fixture(scope="module")
 def fingerprint(server: Daemon, image: bytes) -> str:
-    """The busybox image, on the server."""
+    """Fingerprint of the busybox image, imported into the standalone server."""
     return _added(server, image)
 
 
 @pytest.fixture(scope="module")
 def cluster_fingerprint(cluster: Cluster, image: bytes) -> str:
-    """The busybox image, in the cluster."""
+    """Fingerprint of the busybox image, imported into the cluster."""
     return _added(cluster[1], image)
 
 
@@ -112,26 +110,26 @@ def _added(member: Daemon, image: bytes) -> str:
 
 @pytest.fixture
 def make(cluster: Cluster, cluster_fingerprint: str) -> Iterator[Make]:
-    """Makes running containers, whose devices come and go."""
+    """A factory of running containers for device tests."""
     with boxes(cluster, cluster_fingerprint) as create:
         yield create
 
 
 @pytest.fixture(params=[False, True], ids=["unprivileged", "privileged"])
 def either(request: pytest.FixtureRequest, make: Make) -> Box:
-    """Such a container, once of each kind."""
+    """A running container, once unprivileged and once privileged."""
     return make(config={"security.privileged": str(request.param).lower()})
 
 
 def host_of(member: Daemon) -> Host:
-    """The namespace of a member."""
+    """Return the network namespace of a member."""
     assert member.host is not None
     return member.host
 
 
 @contextmanager
 def paired(directory: Path, image: bytes, environment: dict[str, str]) -> Iterator[tuple[Daemon, Daemon]]:
-    """Two servers that are not clustered; the first one's client knows the second as `other`, and the image as `bb`."""
+    """Yield two standalone servers. The first has the image alias `bb` and the remotes `this` and `other`."""
     made = Cluster(directory / "p", 2, PREFIX + "p", "10.98.0")
     for member in made.members:
         member.extra |= environment
@@ -146,7 +144,7 @@ def paired(directory: Path, image: bytes, environment: dict[str, str]) -> Iterat
         done = one.ask("POST", "/1.0/images", image)
         one.post("/1.0/images/aliases", {"name": "bb", "target": done["metadata"]["fingerprint"]})
         one.lxc("remote", "add", "other", f"https://{other.address}", "--accept-certificate", f"--password={PASSWORD}")
-        # Pull: the sink dials the first server, which the client reaches over a socket that has no address of its own.
+        # In pull mode the sink connects to the first server, so the client needs a remote with a network address.
         one.lxc("remote", "add", "this", f"https://{one.address}", "--accept-certificate", f"--password={PASSWORD}")
         yield one, other
     finally:

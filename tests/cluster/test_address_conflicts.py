@@ -1,4 +1,4 @@
-"""Containers that share an IP or MAC address: the one that runs keeps it, and the others cannot start."""
+"""Duplicate IP and MAC addresses: the running container keeps the address and the others cannot start."""
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -43,12 +43,12 @@ def start_together(api: Daemon, *names: str) -> list[str]:
 
 
 def lease(api: Daemon, name: str) -> str:
-    """Ask for a new DHCP lease in a container and return the address."""
+    """Request a new DHCP lease in a container and return the address."""
     done = api.lxc("exec", name, "--", "udhcpc", "-fqn", "-t30", "-T1", "-i", "eth0", "-s", "/bin/true")
     return (done.stdout + done.stderr).decode().partition("lease of ")[2].split()[0]
 
 
-def test_the_running_container_has_the_static_lease(cluster: Cluster, create: Create) -> None:
+def test_static_lease_belongs_to_running_container(cluster: Cluster, create: Create) -> None:
     api, hosts = cluster[2], cluster[1].directory / "networks/lxdbr0/dnsmasq.hosts"
     create("original", STATIC)
     api.lxc("start", "original")
@@ -65,7 +65,7 @@ def test_the_running_container_has_the_static_lease(cluster: Cluster, create: Cr
     assert "of z-copy" in start(api, "original")
 
 
-def test_a_running_container_cannot_be_given_an_address_in_use(cluster: Cluster, create: Create) -> None:
+def test_running_container_cannot_be_given_address_in_use(cluster: Cluster, create: Create) -> None:
     api = cluster[2]
     create("older", NIC)
     create("holder", STATIC)
@@ -81,14 +81,16 @@ def test_a_running_container_cannot_be_given_an_address_in_use(cluster: Cluster,
     ("key", "values"),
     [("ipv6.address", ("fd95::9", "FD95:0::09")), ("hwaddr", ("00:16:3e:0a:0b:0c", "00:16:3E:0A:0B:0C"))],
 )
-def test_one_of_two_concurrent_starts_wins(cluster: Cluster, create: Create, key: str, values: tuple[str, str]) -> None:
+def test_only_one_concurrent_start_with_same_address_succeeds(
+    cluster: Cluster, create: Create, key: str, values: tuple[str, str]
+) -> None:
     for name, value in zip(("one", "two"), values, strict=True):
         create(name, NIC | {key: value})
     success, failure = sorted(start_together(cluster[2], "one", "two"))
     assert not success and f'address "{values[0]}" already defined on another NIC' in failure
 
 
-def test_members_conflict_only_on_a_network_that_spans_them(cluster: Cluster, create: Create) -> None:
+def test_addresses_conflict_across_members_only_on_shared_network(cluster: Cluster, create: Create) -> None:
     api, lan = cluster[2], {"type": "nic", "nictype": "bridged", "parent": "lan", "hwaddr": "00:16:3e:0a:0b:0c"}
     for number in (1, 3):
         create(f"local{number}", STATIC, f"m{number}")
@@ -104,7 +106,7 @@ def test_members_conflict_only_on_a_network_that_spans_them(cluster: Cluster, cr
     assert sorted(api.get(f"/1.0/instances/lan{number}")["status"] for number in (1, 3)) == ["Running", "Stopped"]
 
 
-def test_allocated_addresses_are_unique_and_follow_a_move(cluster: Cluster, create: Create) -> None:
+def test_allocated_addresses_are_unique_and_survive_move(cluster: Cluster, create: Create) -> None:
     api, names = cluster[2], ("one", "two", "three")
     create("static", NIC | {"ipv4.address": "10.95.0.2"})
     for name, member in zip(names, ("m1", "m1", "m3"), strict=True):

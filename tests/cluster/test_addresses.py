@@ -1,4 +1,4 @@
-"""Where a member listens, for clients and for the other members, changed while everything runs."""
+"""Setting and changing `core.https_address` and `cluster.https_address` on running members."""
 
 import json
 import os
@@ -16,13 +16,13 @@ pytestmark = pytest.mark.slow
 
 
 def inner(member: Daemon) -> str:
-    """host:port of a member on the network that the members have for themselves."""
+    """Return a member's host:port on the cluster-internal network."""
     return f"10.101.1.{member.name[1:]}:7443"
 
 
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """Two servers with a second network between them; the first is a cluster that uses it for its members."""
+    """Two servers with a second, internal network. The first is a one-member cluster that uses it."""
     made = Cluster(directory / tmp_path.name[-8:], 2, f"lxda{os.getpid() % 1000}", "10.101.0")
     try:
         made.start()
@@ -45,7 +45,7 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
 
 
 def join(two: Cluster) -> None:
-    """Lets the second server join through the first one's address for members, with such an address of its own."""
+    """Join the second server to the cluster over the internal network."""
     wanted = {
         "config": {"core.https_address": two[2].address, "cluster.https_address": inner(two[2])},
         "cluster": {
@@ -62,7 +62,7 @@ def join(two: Cluster) -> None:
 
 
 def answers(member: Daemon, address: str) -> bool:
-    """Whether a client is served at an address."""
+    """Return whether the API responds at an address."""
     argv = [*host_of(member).enter, "curl", "-sk", "--max-time", "5", f"https://{address}/1.0"]
     return subprocess.run(argv, capture_output=True, timeout=10).returncode == 0
 
@@ -72,11 +72,11 @@ def urls(member: Daemon) -> list[str]:
 
 
 def links(member: Daemon) -> str:
-    """The established TCP connections in a member's namespace."""
+    """List the established TCP connections in a member's namespace."""
     return run("nsenter", f"--net=/run/netns/{host_of(member).namespace}", "ss", "-tnH", "state", "established")
 
 
-def test_members_use_an_address_of_their_own_and_clients_either(two: Cluster) -> None:
+def test_members_use_cluster_address_and_clients_use_either(two: Cluster) -> None:
     join(two)
     for member in two.members:
         assert urls(member) == [f"https://{inner(two[1])}", f"https://{inner(two[2])}"]
@@ -87,7 +87,7 @@ def test_members_use_an_address_of_their_own_and_clients_either(two: Cluster) ->
             assert answers(member, inner(other))
     assert ":7443" in links(two[1])
     assert ":8443" not in links(two[1])
-    # Killed before it could know that its join was committed, and back before the clients' network is there.
+    # Kill the member right after its join, and restart it while the client network is down.
     two[2].kill()
     address = ["10.101.0.2/24", "dev", "eth0"]
     run("ip", "-n", host_of(two[2]).namespace, "addr", "del", *address)
@@ -98,7 +98,7 @@ def test_members_use_an_address_of_their_own_and_clients_either(two: Cluster) ->
     within(10, "the address that came late is listened on", lambda: answers(two[1], two[2].address))
 
 
-def test_the_address_for_members_moves_live_through_the_other_member(two: Cluster) -> None:
+def test_cluster_address_changes_live_through_another_member(two: Cluster) -> None:
     join(two)
     moved = inner(two[2]).replace(":7443", ":7444")
     two[1].patch("/1.0?target=m2", {"config": {"cluster.https_address": moved}})
@@ -107,7 +107,7 @@ def test_the_address_for_members_moves_live_through_the_other_member(two: Cluste
     assert two[1].get("/1.0?target=m2")["config"]["cluster.https_address"] == moved
     assert two[1].get("/1.0")["config"]["cluster.https_address"] == inner(two[1])
     two[2].post("/1.0/profiles", {"name": "moved"})
-    # Without one of its own the members use the API's; then the API's may go, as long as there is one for them.
+    # Without a cluster address, members use the API address. With one, the API address may be unset.
     two[2].patch("/1.0", {"config": {"cluster.https_address": ""}})
     assert urls(two[1])[1] == f"https://{two[2].address}"
     assert not answers(two[1], moved)
@@ -132,7 +132,7 @@ REFUSED = [
 _OCCUPY = "import socket, sys; s = socket.create_server((sys.argv[1], int(sys.argv[2]))); sys.stdin.read()"
 
 
-def test_a_bad_address_changes_nothing(two: Cluster) -> None:
+def test_invalid_listen_address_changes_nothing(two: Cluster) -> None:
     join(two)
     member, enter = two[2], host_of(two[2]).enter
     before = member.get("/1.0")["config"]
@@ -149,7 +149,7 @@ def test_a_bad_address_changes_nothing(two: Cluster) -> None:
 
 
 @pytest.mark.parametrize("is_wildcard", [True, False])
-def test_a_server_that_has_an_address_joins_with_another_one_for_members(two: Cluster, is_wildcard: bool) -> None:
+def test_listening_server_joins_with_separate_cluster_address(two: Cluster, is_wildcard: bool) -> None:
     joiner = two[2]
     listened, wanted = ("[::]:8443", joiner.address) if is_wildcard else (joiner.address, inner(joiner))
     joiner.patch("/1.0", {"config": {"core.https_address": listened}})

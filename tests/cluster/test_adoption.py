@@ -1,4 +1,4 @@
-"""Data of which no document speaks, after a backup of the documents was restored: made containers again, or deleted."""
+"""Adopting or deleting the volumes that are orphaned by restoring a database backup."""
 
 import os
 import shutil
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def alone(directory: Path, tmp_path: Path, image: bytes) -> Iterator[Daemon]:
-    """A server with an image, whose documents were saved before there was anything else."""
+    """A server with an image and a database backup taken before any container existed."""
     made = Cluster(directory / tmp_path.name[-8:], 1, f"lxda{os.getpid() % 1000}", "10.99.0")
     try:
         member = made.start()[1]
@@ -31,7 +31,7 @@ def alone(directory: Path, tmp_path: Path, image: bytes) -> Iterator[Daemon]:
 
 
 def make(member: Daemon, name: str, **config: str) -> None:
-    """A container that runs."""
+    """Create and start a container."""
     [url] = member.get("/1.0/images")
     source = {"type": "image", "fingerprint": url.rsplit("/", 1)[1]}
     member.post("/1.0/containers", {"name": name, "config": config, "source": source})
@@ -42,7 +42,7 @@ def out(member: Daemon, *argv: str) -> str:
     return member.command(*argv).stdout.decode()
 
 
-def test_what_came_after_a_backup_is_adopted_as_it_was(alone: Daemon, tmp_path: Path) -> None:
+def test_adopt_recovers_objects_created_after_backup(alone: Daemon, tmp_path: Path) -> None:
     make(alone, "new", **{"limits.memory": "100MB", "user.who": "me"})
     alone.lxc("exec", "new", "--", "sh", "-c", "echo first > /root/data")
     alone.post("/1.0/containers/new/snapshots", {"name": "old"})
@@ -72,21 +72,21 @@ def test_what_came_after_a_backup_is_adopted_as_it_was(alone: Daemon, tmp_path: 
     alone.lxc("delete", "--force", "new")
 
 
-def test_who_bears_the_name_of_lost_data_is_named(alone: Daemon, tmp_path: Path) -> None:
+def test_adopt_reports_name_conflict_with_existing_container(alone: Daemon, tmp_path: Path) -> None:
     make(alone, "twice")
     alone.lxc("stop", "--force", "twice")
     alone.command("cluster", "restore", "--yes", str(tmp_path / "documents"))
     alone.lxc("storage", "create", "other", "dir")
     alone.lxc("init", alone.get("/1.0/images")[0].rpartition("/")[2], "twice", "--storage", "other")
     listed = out(alone, "adopt", "--dry-run")
-    assert "a container twice is on member" in listed and "lxc rename twice NEW" in listed
+    assert "a container twice already exists on member" in listed and "lxc rename twice NEW" in listed
     alone.lxc("rename", "twice", "newer")
     assert "1 done" in out(alone, "adopt", "--yes")
     alone.lxc("start", "twice")
 
 
-def test_what_no_store_knows_is_guessed_and_said_to_be(alone: Daemon, tmp_path: Path) -> None:
-    """Somebody has moved it here from another server."""
+def test_adopt_guesses_config_without_old_database_record(alone: Daemon, tmp_path: Path) -> None:
+    """This is the case of a container directory copied from another server."""
     make(alone, "own")
     alone.lxc("exec", "own", "--", "sh", "-c", "echo precious > /root/data")
     alone.lxc("stop", "--force", "own")
@@ -95,7 +95,7 @@ def test_what_no_store_knows_is_guessed_and_said_to_be(alone: Daemon, tmp_path: 
     (pool / "nothing").mkdir()
 
     listed = out(alone, "adopt", "--dry-run")
-    assert "guessed" in listed and "no directory: the container has no root file system" in listed
+    assert "inferred" in listed and "The container has no root file system" in listed
     out(alone, "adopt", "--yes", "moved")
     shown = alone.get("/1.0/containers/moved")
     assert shown["profiles"] == ["default"] and shown["config"]["image.os"]
@@ -103,7 +103,7 @@ def test_what_no_store_knows_is_guessed_and_said_to_be(alone: Daemon, tmp_path: 
     assert alone.lxc("exec", "moved", "--", "cat", "/root/data").stdout == b"precious\n"
 
 
-def test_what_is_forgotten_is_named_first(alone: Daemon, tmp_path: Path) -> None:
+def test_forget_deletes_only_named_stopped_orphans(alone: Daemon, tmp_path: Path) -> None:
     make(alone, "new")
     alone.post("/1.0/containers/new/snapshots", {"name": "old"})
     make(alone, "other")
@@ -117,13 +117,13 @@ def test_what_is_forgotten_is_named_first(alone: Daemon, tmp_path: Path) -> None
     out(alone, "forget", "--yes", "other")
     assert not (pool / "containers/other").exists() and not (alone.directory / "containers/other").is_symlink()
     refused = alone.command("forget", "--yes", "new", check=False)
-    assert refused.returncode == 1 and "it runs" in refused.stderr.decode()
+    assert refused.returncode == 1 and "the container is running" in refused.stderr.decode()
     assert (pool / "containers/new/rootfs").exists()
     assert alone.command("forget", "--yes", "none", check=False).returncode == 1
 
 
-def test_the_store_that_was_kept_last_counts_though_its_epoch_is_lower(alone: Daemon, tmp_path: Path) -> None:
-    """Epochs begin anew when a store is lost, as they do in another cluster."""
+def test_adopt_prefers_latest_old_database_despite_lower_epoch(alone: Daemon, tmp_path: Path) -> None:
+    """Epoch numbers restart when the database is lost, so they do not order the old databases."""
 
     def restore() -> None:
         alone.command("cluster", "restore", "--yes", str(tmp_path / "documents"))

@@ -1,4 +1,4 @@
-"""Data without documents are adopted or deleted while something else is done on their server."""
+"""Adopting and deleting orphaned volumes concurrently with other operations."""
 
 import sys
 from collections.abc import Iterator
@@ -31,7 +31,7 @@ _VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 
 @pytest.fixture(scope="module")
 def slowed(directory: Path) -> Iterator[Daemon]:
-    """A server whose work on a volume can be held up."""
+    """A server that can be paused after it deletes or renames a volume."""
     made = Cluster(directory / "u", 1, PREFIX + "u")
     made[1].program = [sys.executable, "-c", _WAITING]
     try:
@@ -43,7 +43,7 @@ def slowed(directory: Path) -> Iterator[Daemon]:
 
 @contextmanager
 def _held(server: Daemon, volume: str, path: str, body: object) -> Iterator[None]:
-    """Makes a request, which waits during the block when it has deleted or renamed a volume on the host."""
+    """Send a request and keep it paused during the block, after it deleted or renamed the volume on disk."""
     flag = Path(f"{server.directory}.{volume}")
     flag.touch()
     with ThreadPoolExecutor() as threads:
@@ -56,7 +56,7 @@ def _held(server: Daemon, volume: str, path: str, body: object) -> Iterator[None
         answer.result()
 
 
-def test_a_volume_that_is_being_renamed_is_not_adopted(slowed: Daemon) -> None:
+def test_volume_being_renamed_is_not_adopted(slowed: Daemon) -> None:
     slowed.post(_VOLUMES, {"name": "before"})
     renaming = _held(slowed, "default_before", f"{_VOLUMES}/before", {"name": "after"})
     with renaming, pytest.raises(ApiError, match="try again"):
@@ -64,7 +64,7 @@ def test_a_volume_that_is_being_renamed_is_not_adopted(slowed: Daemon) -> None:
     assert slowed.get(f"{_VOLUMES}/after") and f"{_VOLUMES}/before" not in slowed.get(_VOLUMES)
 
 
-def test_a_volume_that_was_told_as_adopted_is_not_deleted(slowed: Daemon) -> None:
+def test_concurrent_forget_does_not_delete_adopted_volume(slowed: Daemon) -> None:
     pool, names = slowed.directory / "storage-pools", ["default/custom/large", "default/custom/wanted"]
     for name in names:
         (pool / name).mkdir(parents=True)

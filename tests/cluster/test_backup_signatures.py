@@ -1,4 +1,4 @@
-"""A cluster imports its own exports as they are. Modified and foreign backups must not grant privileges on the host."""
+"""Backup signatures: own exports import unchanged; modified or foreign ones get no host privileges."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Backups through real daemons: made, exported, imported again, on any member and over a crash."""
+"""Creating, exporting and importing container backups, including after a daemon crash."""
 
 import io
 import tarfile
@@ -20,7 +20,7 @@ HEADERS = {"Content-Type": "application/octet-stream"}
 
 @pytest.fixture(scope="module")
 def image_named_bb(server: Daemon, image: bytes) -> str:
-    """The busybox image on the server."""
+    """Alias of the busybox image on the server."""
     done = server.ask("POST", "/1.0/images", image)
     server.post("/1.0/images/aliases", {"name": "bb", "target": done["metadata"]["fingerprint"]})
     return "bb"
@@ -28,8 +28,7 @@ def image_named_bb(server: Daemon, image: bytes) -> str:
 
 @pytest.fixture
 def name(server: Daemon, image_named_bb: str, request: pytest.FixtureRequest) -> Iterator[str]:
-    """The name of a stopped container with a snapshot `before`, whose file `/root/mark` says `first`, and `now` at
-    present; it is gone afterwards."""
+    """A stopped container whose `/root/mark` contains `now`, and `first` in its snapshot `before`."""
     made = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
     body = {"name": made, "source": {"type": "image", "alias": image_named_bb}, "config": {"user.a": "1"}}
     server.post("/1.0/containers", body | {"description": "mine"})
@@ -41,17 +40,17 @@ def name(server: Daemon, image_named_bb: str, request: pytest.FixtureRequest) ->
 
 
 def write(server: Daemon, name: str, text: str) -> None:
-    """Puts `text` into the mark of a container."""
+    """Write `text` to the container's marker file."""
     server.ask("POST", f"/1.0/containers/{name}/files?path=/root/mark", text.encode(), {"X-LXD-uid": "1000"})
 
 
 def mark(server: Daemon, name: str) -> str:
-    """What the mark of a container says."""
+    """Read the container's marker file."""
     return server.request("GET", f"/1.0/containers/{name}/files?path=/root/mark")[2].decode()
 
 
 def export(server: Daemon, name: str, **fields: Any) -> bytes:
-    """A new backup of a container; the server keeps none."""
+    """Create a backup, download it and delete it from the server."""
     server.post(f"/1.0/containers/{name}/backups", {"name": "b"} | fields)
     status, headers, content = server.request("GET", f"/1.0/containers/{name}/backups/b/export")
     assert (status, headers["content-length"]) == (200, str(len(content)))
@@ -61,12 +60,12 @@ def export(server: Daemon, name: str, **fields: Any) -> bytes:
 
 
 def give(server: Daemon, content: bytes) -> Any:
-    """Imports a backup."""
+    """Import a backup."""
     return server.ask("POST", "/1.0/containers", content, HEADERS)
 
 
 def index_of(content: bytes) -> Any:
-    """(names in the tarball, its index)."""
+    """Return the member names and the parsed index of a backup tarball."""
     with tarfile.open(fileobj=io.BytesIO(content), mode="r:xz") as archive:
         index = archive.extractfile("backup/index.yaml")
         assert index is not None
@@ -74,7 +73,7 @@ def index_of(content: bytes) -> Any:
 
 
 @pytest.mark.extension("container_backup")
-def test_a_container_comes_back_from_its_backup(server: Daemon, name: str) -> None:
+def test_import_restores_container_and_snapshots(server: Daemon, name: str) -> None:
     was = server.get(f"/1.0/containers/{name}")
     old_snapshot = server.get(f"/1.0/containers/{name}/snapshots/before")
     content = export(server, name)
@@ -104,7 +103,7 @@ def test_a_container_comes_back_from_its_backup(server: Daemon, name: str) -> No
 
 
 @pytest.mark.extension("backup_compression", "backup_compression_algorithm")
-def test_the_compression_is_the_requests_or_the_servers(server: Daemon, name: str) -> None:
+def test_compression_comes_from_request_or_server_config(server: Daemon, name: str) -> None:
     assert export(server, name).startswith(b"\xfd7zXZ")
     assert export(server, name, compression_algorithm="none").startswith(b"backup/")
     server.patch("/1.0", {"config": {"backups.compression_algorithm": "zstd -3"}})
@@ -119,7 +118,7 @@ def test_the_compression_is_the_requests_or_the_servers(server: Daemon, name: st
         export(server, name, compression_algorithm="no-such")
 
 
-def test_a_container_that_exists_is_never_replaced(server: Daemon, name: str) -> None:
+def test_import_does_not_replace_existing_container(server: Daemon, name: str) -> None:
     content = export(server, name)
     write(server, name, "since")
     with pytest.raises(ApiError, match=f"^Container '{name}' already exists$"):
@@ -128,7 +127,7 @@ def test_a_container_that_exists_is_never_replaced(server: Daemon, name: str) ->
     assert not list((server.directory / "backups").iterdir())
 
 
-def test_a_backup_of_the_container_only_has_no_snapshots(server: Daemon, name: str) -> None:
+def test_container_only_backup_has_no_snapshots(server: Daemon, name: str) -> None:
     content = export(server, name, container_only=True)
     names, index = index_of(content)
     assert not [one for one in names if one.startswith("backup/snapshots")] and "snapshots" not in index
@@ -138,7 +137,7 @@ def test_a_backup_of_the_container_only_has_no_snapshots(server: Daemon, name: s
     assert server.get(f"/1.0/containers/{name}/snapshots") == []
 
 
-def test_the_client_exports_and_imports(server: Daemon, name: str, tmp_path: Path) -> None:
+def test_lxc_export_and_import(server: Daemon, name: str, tmp_path: Path) -> None:
     server.put(f"/1.0/containers/{name}/state", {"action": "start"})
     server.lxc("export", name, f"{tmp_path}/backup.tar.xz")
     assert server.get(f"/1.0/containers/{name}")["status"] == "Running"
@@ -151,7 +150,7 @@ def test_the_client_exports_and_imports(server: Daemon, name: str, tmp_path: Pat
 
 
 @pytest.mark.extension("backup_override_name", "container_backup_override_pool")
-def test_a_backup_comes_back_beside_its_container(server: Daemon, name: str, tmp_path: Path) -> None:
+def test_import_overrides_name_and_pool(server: Daemon, name: str, tmp_path: Path) -> None:
     server.lxc("export", name, f"{tmp_path}/backup")
     write(server, name, "since")
     server.post("/1.0/storage-pools", {"name": "beside", "driver": "dir"})
@@ -167,7 +166,7 @@ def test_a_backup_comes_back_beside_its_container(server: Daemon, name: str, tmp
     server.delete("/1.0/storage-pools/beside")
 
 
-def test_backups_are_listed_renamed_and_removed(server: Daemon, name: str) -> None:
+def test_list_rename_and_delete_backups(server: Daemon, name: str) -> None:
     here = f"/1.0/containers/{name}/backups"
     done = server.post(here, {"expiry": "2030-01-02T03:04:05Z"})
     assert done["description"] == "Backing up container"
@@ -207,7 +206,7 @@ def test_backups_are_listed_renamed_and_removed(server: Daemon, name: str) -> No
 
 
 def tarball(**texts: str) -> bytes:
-    """A tarball of texts; `__` in their names is a slash, and `_` a dot."""
+    """Build a backup tarball of text files. In their names, `__` stands for a slash and `_` for a dot."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w:xz") as archive:
         for name, text in texts.items():
@@ -227,7 +226,7 @@ def tarball(**texts: str) -> bytes:
         (tarball(index_yaml="name: x\noptimized: true\nbackend: lvm"), 400, "export .* without --optimized-storage$"),
         (
             tarball(index_yaml="name: x\npool: default", container__backup_yaml=DESCRIPTION),
-            *(400, "the container has no root file system"),
+            *(400, "container has no root file system"),
         ),
         (
             tarball(index_yaml="name: ../x\npool: default", container__backup_yaml=DESCRIPTION),
@@ -243,7 +242,7 @@ def tarball(**texts: str) -> bytes:
     ],
     ids=["no tarball", "no index", "bad index", "no description", "optimized", "no files", "name", "snapshot"],
 )
-def test_what_is_no_backup_leaves_nothing(server: Daemon, content: bytes, code: int, words: str) -> None:
+def test_invalid_backup_is_rejected_without_leftovers(server: Daemon, content: bytes, code: int, words: str) -> None:
     with pytest.raises(ApiError, match=words) as refusal:
         give(server, content)
     assert refusal.value.code == code
@@ -252,7 +251,7 @@ def test_what_is_no_backup_leaves_nothing(server: Daemon, content: bytes, code: 
     assert not folder.exists() or not list(folder.iterdir())
 
 
-def test_a_link_in_a_tarball_leads_nowhere(server: Daemon, tmp_path: Path) -> None:
+def test_import_does_not_follow_symlink_in_tarball(server: Daemon, tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     outside.mkdir()
     out = io.BytesIO()
@@ -271,7 +270,7 @@ def test_a_link_in_a_tarball_leads_nowhere(server: Daemon, tmp_path: Path) -> No
     assert server.request("GET", "/1.0/containers/evil")[0] == 404
 
 
-def test_a_pool_that_is_missing_is_the_default_profiles(server: Daemon, name: str) -> None:
+def test_import_falls_back_to_default_profile_pool(server: Daemon, name: str) -> None:
     server.post("/1.0/storage-pools", {"name": "elsewhere", "driver": "dir"})
     server.lxc("move", name, f"{name}-2", "--storage", "elsewhere")
     content = export(server, f"{name}-2")
@@ -284,12 +283,12 @@ def test_a_pool_that_is_missing_is_the_default_profiles(server: Daemon, name: st
     server.delete(f"/1.0/containers/{name}-2")
 
 
-# A daemon that is killed half-way.
+# Daemon crashes during a backup or an import.
 
 
 @pytest.fixture(scope="module")
 def large(server: Daemon) -> Iterator[str]:
-    """A container whose packing takes some time."""
+    """A container large enough to interrupt its backup."""
     done = server.ask("POST", "/1.0/images", unified(assemble(find_busybox(), padding=16)))
     source = {"type": "image", "fingerprint": done["metadata"]["fingerprint"]}
     server.post("/1.0/containers", {"name": "large", "source": source})
@@ -297,7 +296,7 @@ def large(server: Daemon) -> Iterator[str]:
     server.lxc("delete", "--force", "large", check=False)
 
 
-def test_a_backup_that_was_cut_short_is_gone(server: Daemon, large: str) -> None:
+def test_interrupted_backup_is_deleted_at_restart(server: Daemon, large: str) -> None:
     server.put(f"/1.0/containers/{large}/state", {"action": "start"})
     assert server.request("POST", f"/1.0/containers/{large}/backups", {"name": "cut"})[0] == 202
     folder = server.directory / "backups"
@@ -310,7 +309,7 @@ def test_a_backup_that_was_cut_short_is_gone(server: Daemon, large: str) -> None
     server.put(f"/1.0/containers/{large}/state", {"action": "stop", "force": True})
 
 
-def test_an_import_that_was_cut_short_is_undone(server: Daemon, large: str) -> None:
+def test_interrupted_import_is_rolled_back_at_restart(server: Daemon, large: str) -> None:
     server.post(f"/1.0/containers/{large}/snapshots", {"name": "s"})
     content = export(server, large, compression_algorithm="gzip")  # xz takes a minute on a busy machine.
     server.delete(f"/1.0/containers/{large}")
@@ -325,10 +324,10 @@ def test_an_import_that_was_cut_short_is_undone(server: Daemon, large: str) -> N
     assert server.get(f"/1.0/containers/{large}/snapshots") == [f"/1.0/containers/{large}/snapshots/s"]
 
 
-def test_streams_of_zfs_need_trust_and_a_pool_on_zfs(server: Daemon) -> None:
+def test_optimized_zfs_import_requires_trust_and_zfs_pool(server: Daemon) -> None:
     index = "name: x\npool: default\noptimized: true\nbackend: zfs"
     content = tarball(index_yaml=index, container__backup_yaml=DESCRIPTION)
-    for query, words in (("", "streams of ZFS .* If you trust"), ("?trusted=true", '"default" is not on ZFS')):
+    for query, words in (("", "ZFS send streams .* If you trust"), ("?trusted=true", '"default" is not a ZFS pool')):
         with pytest.raises(ApiError, match=words):
             server.ask("POST", f"/1.0/containers{query}", content, {"Content-Type": "application/octet-stream"})
     assert "/1.0/containers/x" not in server.get("/1.0/containers")

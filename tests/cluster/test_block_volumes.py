@@ -1,4 +1,4 @@
-"""Custom volumes that are disks, by `lxc`, through a member that does not have them."""
+"""Custom block volumes, managed with `lxc` through a member that does not store them."""
 
 import os
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ SIZE = 8 << 20
 
 
 class Disks:
-    """The block volumes of a pool, as m1 is asked about them. They are on m2 unless a test says otherwise."""
+    """The block volumes of a pool. Requests go to m1; the volumes are on m2 by default."""
 
     def __init__(self, cluster: Cluster, pool: str) -> None:
         self.cluster, self.pool, self.api = cluster, pool, cluster[1]
@@ -23,7 +23,7 @@ class Disks:
         self.api.lxc("storage", "volume", verb, self.pool, *words)
 
     def copy(self, source: str, target: str, *words: str, member: int = 2) -> str:
-        """What `lxc` complains of."""
+        """Copy a volume and return the stderr of `lxc`."""
         places = ("--target", "m2", "--destination-target", f"m{member}")
         copy = ("storage", "volume", "copy", f"{self.pool}/{source}", f"{self.pool}/{target}")
         return self.api.lxc(*copy, *places, *words, check=False).stderr.decode()
@@ -32,13 +32,13 @@ class Disks:
         return self.cluster[member].mounted / f"storage-pools/{self.pool}/custom/default_{name}/root.img"
 
     def write(self, word: str) -> None:
-        """Puts a word at the end of `disk`."""
+        """Write a word at the end of the volume `disk`."""
         with self.file("disk").open("r+b") as file:
             file.seek(-10, os.SEEK_END)
             file.write(word.encode().ljust(10))
 
     def says(self, name: str, member: int = 2) -> tuple[str, int]:
-        """(all that is not zero in a disk, its size)."""
+        """Return the non-zero content and the size of a volume."""
         content = self.file(name, member).read_bytes()
         return content.replace(b"\0", b"").decode().strip(), len(content)
 
@@ -53,7 +53,7 @@ def pools(cluster: Cluster) -> Cluster:
 
 @pytest.fixture(params=["default", "fast"])
 def disks(request: pytest.FixtureRequest, pools: Cluster) -> Iterator[Disks]:
-    """With the volume `disk`, which says "now", and its snapshot, which says "before"."""
+    """A pool with the volume `disk`, which contains "now", and its snapshot, which contains "before"."""
     made = Disks(pools, request.param)
     made.do("create", "disk", "--type=block", f"size={SIZE}", "--target", "m2")
     made.write("before")
@@ -68,7 +68,7 @@ def disks(request: pytest.FixtureRequest, pools: Cluster) -> Iterator[Disks]:
 
 @pytest.mark.extension("custom_block_volumes")
 @pytest.mark.parametrize("member", [2, 3])
-def test_a_disk_is_copied_with_its_snapshots_and_its_holes(disks: Disks, member: int) -> None:
+def test_block_volume_copy_keeps_snapshots_and_holes(disks: Disks, member: int) -> None:
     assert disks.copy("disk", "copied", member=member) == ""
     assert disks.says("copied", member) == ("now", SIZE)
     assert disks.file("copied", member).stat().st_blocks * 512 < SIZE / 4
@@ -78,19 +78,19 @@ def test_a_disk_is_copied_with_its_snapshots_and_its_holes(disks: Disks, member:
     assert disks.says("copied", member) == ("before", SIZE)
 
 
-def test_a_disk_grows_and_never_shrinks(disks: Disks) -> None:
+def test_block_volume_grows_but_never_shrinks(disks: Disks) -> None:
     disks.do("set", "disk", f"size={2 * SIZE}")
     assert disks.says("disk") == ("now", 2 * SIZE)
     with pytest.raises(ApiError, match='Block volumes cannot be shrunk: "disk" has 16777216 bytes'):
         disks.api.patch(f"{disks.url}/disk", {"config": {"size": "1MiB"}})
-    with pytest.raises(ApiError, match="No disk can have 9223372036854775808 bytes"):
+    with pytest.raises(ApiError, match="volume of 9223372036854775808 bytes is too large"):
         disks.api.patch(f"{disks.url}/disk", {"config": {"size": str((1 << 63) - 1)}})
     disks.do("restore", "disk", "before")
     assert disks.says("disk") == ("before", 2 * SIZE)
 
 
 @pytest.mark.parametrize("member", [2, 3])
-def test_a_refresh_brings_all_of_a_disk_that_has_grown(disks: Disks, member: int) -> None:
+def test_refresh_copies_grown_block_volume_completely(disks: Disks, member: int) -> None:
     assert disks.copy("disk", "copied", member=member) == ""
     disks.write("")
     disks.do("set", "disk", f"size={2 * SIZE}")
@@ -101,18 +101,18 @@ def test_a_refresh_brings_all_of_a_disk_that_has_grown(disks: Disks, member: int
 
 
 @pytest.mark.parametrize("member", [2, 3])
-def test_files_are_not_refreshed_from_a_disk(disks: Disks, member: int) -> None:
+def test_filesystem_volume_cannot_be_refreshed_from_block_volume(disks: Disks, member: int) -> None:
     disks.do("create", "files", "--target", f"m{member}")
-    assert "The source has the content type block" in disks.copy("disk", "files", "--refresh", member=member)
+    assert "content type differs from the source's (block)" in disks.copy("disk", "files", "--refresh", member=member)
     assert not disks.file("files", member).exists()
 
 
-def test_a_disk_that_is_larger_than_it_says_is_not_taken(disks: Disks) -> None:
+def test_block_volume_larger_than_declared_size_is_rejected(disks: Disks) -> None:
     os.truncate(disks.file("disk"), 2 * SIZE)
-    assert "has more than the 8388608 bytes" in disks.copy("disk", "copied", member=3)
+    assert "larger than the volume's size of 8388608 bytes" in disks.copy("disk", "copied", member=3)
 
 
-def test_no_container_gets_a_disk(disks: Disks) -> None:
+def test_block_volume_cannot_be_attached_to_container(disks: Disks) -> None:
     device = {"type": "disk", "pool": disks.pool, "source": "disk", "path": "/srv"}
     with pytest.raises(ApiError, match="Custom block volumes cannot be used on containers"):
         disks.api.post("/1.0/containers?target=m2", {"name": "c", "source": {"type": "none"}, "devices": {"d": device}})

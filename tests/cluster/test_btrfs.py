@@ -1,4 +1,4 @@
-"""Containers and volumes in btrfs pools, through a real daemon (spec/storage.md)."""
+"""Containers and custom volumes on btrfs pools."""
 
 import json
 import os
@@ -19,7 +19,7 @@ POOL = "/1.0/storage-pools/fast"
 
 @pytest.fixture
 def pool(server: Daemon, image: bytes) -> Iterator[Daemon]:
-    """A server with the pool `fast` and the image `busybox`; all that tests make there is removed."""
+    """A server with the btrfs pool `fast` and the image `busybox`. Both are deleted afterwards."""
     fingerprint = server.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
     server.post("/1.0/images/aliases", {"name": "busybox", "target": fingerprint})
     server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
@@ -32,7 +32,7 @@ def pool(server: Daemon, image: bytes) -> Iterator[Daemon]:
 
 
 def _on_host(server: Daemon, *command: str | Path) -> str:
-    """Runs a command where the server's mounts are."""
+    """Run a command in the server's mount namespace."""
     assert server.process is not None
     enter = ["nsenter", "-t", str(server.process.pid), "--mount"]
     done = subprocess.run([*enter, *command], capture_output=True, text=True)
@@ -46,20 +46,20 @@ def _mounted(server: Daemon) -> list[str]:
 
 
 @pytest.mark.extension("storage_btrfs_mount_options")
-def test_mount_options_are_in_force_at_once(pool: Daemon) -> None:
+def test_mount_options_apply_immediately(pool: Daemon) -> None:
     assert "noatime" not in _mounted(pool)
     pool.lxc("storage", "set", "fast", "btrfs.mount_options", "noatime")
     assert "noatime" in _mounted(pool)
     with pytest.raises(ApiError, match="mount .* failed"):
         pool.patch(POOL, {"config": {"btrfs.mount_options": "nonsense"}})
-    with pytest.raises(ApiError, match="subvol and subvolid cannot be given"):
+    with pytest.raises(ApiError, match="subvol and subvolid cannot be used"):
         pool.patch(POOL, {"config": {"btrfs.mount_options": "subvol=x"}})
     assert pool.get(POOL)["config"]["btrfs.mount_options"] == "noatime"
 
 
-def test_changes_at_once_that_are_refused_leave_no_trace(pool: Daemon) -> None:
+def test_concurrent_rejected_mount_options_change_nothing(pool: Daemon) -> None:
     def change(options: str) -> str:
-        time.sleep(options.count("s") / 100)  # The next one begins while the first is being refused.
+        time.sleep(options.count("s") / 100)  # Stagger the requests so that each overlaps the previous one.
         try:
             pool.patch(POOL, {"config": {"btrfs.mount_options": options}})
         except ApiError as error:
@@ -70,12 +70,12 @@ def test_changes_at_once_that_are_refused_leave_no_trace(pool: Daemon) -> None:
     with ThreadPoolExecutor(4) as clients:
         for _ in range(8):
             refusals = list(clients.map(change, ["x", "xs", "xss", "xsss"]))
-            assert all("mount" in one or "is being changed" in one for one in refusals), refusals
+            assert all("mount" in one or "is being updated" in one for one in refusals), refusals
             assert pool.get(POOL)["config"]["btrfs.mount_options"] == "noatime"
     assert "noatime" in _mounted(pool)
 
 
-def test_a_container_is_copied_put_back_and_limited(pool: Daemon) -> None:
+def test_container_copy_restore_and_quota(pool: Daemon) -> None:
     def run(*command: str, check: bool = True) -> str:
         return pool.lxc("exec", "c1", "--", *command, check=check).stdout.decode()
 
@@ -95,9 +95,9 @@ def test_a_container_is_copied_put_back_and_limited(pool: Daemon) -> None:
     assert pool.get("/1.0/containers/c1/state")["disk"]["root"]["usage"] > 40 << 20
 
 
-def test_the_size_that_a_profile_gives_is_in_force_in_what_is_there(pool: Daemon) -> None:
+def test_profile_root_size_applies_to_existing_container(pool: Daemon) -> None:
     def fill() -> int:
-        """Megabytes that fit into the container."""
+        """Return how many MiB can be written in the container."""
         script = "rm -f /root/x; sync; dd if=/dev/urandom of=/root/x bs=1M count=60; stat -c %s /root/x"
         return int(pool.lxc("exec", "c1", "--", "sh", "-c", script).stdout) >> 20
 
@@ -110,14 +110,14 @@ def test_the_size_that_a_profile_gives_is_in_force_in_what_is_there(pool: Daemon
     pool.lxc("profile", "device", "set", "sized", "root", "size", "40MiB")
     pool.lxc("start", "c1")
     assert 20 < fill() < 40
-    pool.lxc("profile", "device", "set", "sized", "root", "size", "5MiB")  # By mistake: it has more already.
+    pool.lxc("profile", "device", "set", "sized", "root", "size", "5MiB")  # Less than is already in use.
     pool.lxc("profile", "device", "unset", "sized", "root", "size")
     assert fill() == 60
     pool.lxc("delete", "--force", "c1")
     pool.delete("/1.0/profiles/sized")
 
 
-def test_a_container_that_is_full_is_exported_as_streams(pool: Daemon, tmp_path: Path) -> None:
+def test_optimized_export_of_container_at_quota(pool: Daemon, tmp_path: Path) -> None:
     path, large = "/1.0/containers/{}/files?path=/root/large", os.urandom(8 << 20)
     pool.lxc("init", "busybox", "c1", "--storage", "fast")
     pool.ask("POST", path.format("c1"), large)
@@ -131,7 +131,7 @@ def test_a_container_that_is_full_is_exported_as_streams(pool: Daemon, tmp_path:
             pool.ask("POST", path.format(name) + "r", large)
 
 
-def test_a_volume_takes_no_more_than_its_size(pool: Daemon) -> None:
+def test_custom_volume_quota_is_enforced(pool: Daemon) -> None:
     volume = f"{POOL}/volumes/custom/data"
     pool.post(f"{POOL}/volumes/custom", {"name": "data", "config": {"size": "10MiB"}})
     file = pool.directory / "storage-pools/fast/custom/default_data/file"
@@ -142,30 +142,30 @@ def test_a_volume_takes_no_more_than_its_size(pool: Daemon) -> None:
     pool.delete(volume)
 
 
-def test_a_pool_that_is_nearly_full_is_named_in_the_log_and_the_status(pool: Daemon) -> None:
+def test_nearly_full_pool_is_reported_in_log_and_status(pool: Daemon) -> None:
     folder = pool.mounted / "storage-pools/fast"
     space = os.statvfs(folder)
     with (folder / "filler").open("wb") as file:
         os.posix_fallocate(file.fileno(), 0, space.f_bavail * space.f_frsize * 93 // 100)
         os.fsync(file.fileno())
-    pool.end()  # It looks at its start, and then once a minute.
+    pool.end()  # Usage is checked at startup and then once a minute.
     pool.start().wait_ready()
     words = 'Storage pool "fast" has used 93% of its space: delete'
     within(10, "the status tells", lambda: words in pool.command("cluster", "status").stdout.decode())
     assert words in pool.output()
 
 
-def test_a_pool_comes_back_with_its_daemon(pool: Daemon) -> None:
+def test_pool_is_remounted_after_reboot(pool: Daemon) -> None:
     pool.lxc("launch", "busybox", "c1", "--storage", "fast")
     pool.lxc("stop", "--force", "c1")
-    pool.stop()  # Its mounts go with it and its helpers, as those of a host that boots again.
+    pool.stop()  # This drops the daemon's mounts, as a reboot does.
     pool.start().wait_ready()
     pool.lxc("start", "c1")
     shown = json.loads(pool.lxc("query", POOL).stdout)
     assert shown["config"] == {"size": "1GiB", "source": str(pool.directory / "disks/fast.img")}
 
 
-def test_members_have_their_own_files(cluster: Cluster) -> None:
+def test_each_member_has_its_own_loop_file(cluster: Cluster) -> None:
     for number in (1, 2, 3):
         cluster[1].lxc("storage", "create", "fast", "btrfs", "size=200MiB", "--target", f"m{number}")
     cluster[1].lxc("storage", "create", "fast", "btrfs")
@@ -175,7 +175,7 @@ def test_members_have_their_own_files(cluster: Cluster) -> None:
     assert not (cluster[3].directory / "disks/fast.img").exists()
 
 
-def test_a_move_keeps_what_snapshots_share_and_the_limit(cluster: Cluster, image: bytes) -> None:
+def test_move_preserves_shared_extents_and_quota(cluster: Cluster, image: bytes) -> None:
     def used(member: str) -> int:
         resources: dict[str, dict[str, int]] = cluster[1].get(f"{POOL}/resources?target={member}")
         return resources["space"]["used"]
@@ -210,7 +210,7 @@ def test_a_move_keeps_what_snapshots_share_and_the_limit(cluster: Cluster, image
 
 
 @pytest.mark.extension("storage_pool_loop_resize")
-def test_a_pool_grows_on_the_member_that_is_named(cluster: Cluster) -> None:
+def test_pool_resize_affects_only_target_member(cluster: Cluster) -> None:
     def sizes() -> list[int]:
         return [one.get("/1.0/storage-pools/small/resources")["space"]["total"] >> 20 for one in cluster.members]
 
@@ -229,26 +229,26 @@ def test_a_pool_grows_on_the_member_that_is_named(cluster: Cluster) -> None:
     cluster[1].lxc("storage", "delete", "small")
 
 
-def test_a_size_to_which_the_kernel_grows_no_pool_is_refused(pool: Daemon) -> None:
+def test_pool_resize_below_kernel_minimum_is_rejected(pool: Daemon) -> None:
     pool.lxc("storage", "create", "tiny", "btrfs", "size=200MiB")
     try:
-        assert b"256MiB or more" in pool.lxc("storage", "set", "tiny", "size=250MiB", check=False).stderr
+        assert b"at least 256MiB" in pool.lxc("storage", "set", "tiny", "size=250MiB", check=False).stderr
         pool.lxc("storage", "set", "tiny", "size=256MiB")
         assert pool.get("/1.0/storage-pools/tiny/resources")["space"]["total"] == 256 << 20
     finally:
         pool.lxc("storage", "delete", "tiny")
 
 
-def test_a_pool_whose_file_has_grown_before_a_crash_takes_the_room(pool: Daemon) -> None:
+def test_pool_resize_completes_after_crash(pool: Daemon) -> None:
     (pool.directory / "disks/.fast.img.grows").touch()
     os.truncate(pool.directory / "disks/fast.img", 2 << 30)
     pool.lxc("storage", "set", "fast", "size=2GiB")
     assert pool.get(f"{POOL}/resources")["space"]["total"] == 2 << 30
 
 
-def test_the_status_tells_of_a_pool_that_cannot_be_read(pool: Daemon) -> None:
+def test_status_reports_unreadable_pool(pool: Daemon) -> None:
     folder = pool.mounted / "storage-pools/fast/containers"
-    folder.symlink_to("x" * 300)  # Stands for the input/output error of a btrfs that the kernel has given up.
+    folder.symlink_to("x" * 300)  # Simulates the I/O error of a failed btrfs.
     try:
         assert "A storage pool cannot be read" in pool.command("cluster", "status").stdout.decode()
     finally:

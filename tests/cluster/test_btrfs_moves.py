@@ -1,4 +1,4 @@
-"""Containers that move between pools on btrfs: what is sent, and what the members keep for the next time."""
+"""Incremental container moves between btrfs pools, and the cache of parent snapshots."""
 
 import os
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ FILES = "/1.0/containers/c1/files?path=/root"
 
 
 class Traveller:
-    """The container c1 on m2, with two snapshots. Each of the three has a large file of its own."""
+    """The container c1 on m2 with two snapshots. Each of the three volumes has its own large file."""
 
     def __init__(self, cluster: Cluster, fingerprint: str) -> None:
         self.cluster, self.lxc = cluster, cluster[1].lxc
@@ -38,7 +38,7 @@ class Traveller:
         self.snapshots[name] = dict(self.files)
 
     def move(self, member: int) -> int:
-        """Returns the bytes that have passed the new member's link. All files are there then."""
+        """Move the container, verify its files and return the bytes transferred on the target's link."""
         before = self.cluster.switch.passed(member)
         self.lxc("move", "c1", "--target", f"m{member}")
         passed = self.cluster.switch.passed(member) - before
@@ -53,7 +53,7 @@ class Traveller:
             assert is_same, volume
 
     def kept(self, member: int) -> list[Path]:
-        """What a member has in the pool beside volumes."""
+        """List a member's move cache entries."""
         return list((self.cluster[member].mounted / "storage-pools/fast/images").glob(".*"))
 
     def until_nothing_is_kept(self) -> None:
@@ -76,7 +76,7 @@ def _make_pool(cluster: Cluster, name: str) -> None:
     cluster[1].lxc("storage", "create", name, "btrfs")
 
 
-def test_after_the_first_move_only_the_change_travels(c1: Traveller) -> None:
+def test_second_move_transfers_only_changes(c1: Traveller) -> None:
     assert c1.move(3) > 3 * LARGE
     c1.write("one")
     c1.snapshot("s2")
@@ -93,7 +93,7 @@ def test_after_the_first_move_only_the_change_travels(c1: Traveller) -> None:
     c1.until_nothing_is_kept()
 
 
-def test_what_was_restored_or_has_been_elsewhere_comes_back_whole(c1: Traveller) -> None:
+def test_incremental_move_is_complete_after_restore_or_third_member(c1: Traveller) -> None:
     c1.write("one")
     c1.move(3)
     c1.lxc("restore", "c1", "s0")
@@ -105,7 +105,7 @@ def test_what_was_restored_or_has_been_elsewhere_comes_back_whole(c1: Traveller)
     c1.move(3)
 
 
-def test_a_file_that_was_copied_since_does_not_travel(c1: Traveller) -> None:
+def test_reflinked_file_is_not_transferred_again(c1: Traveller) -> None:
     c1.move(3)
     folder = c1.cluster[3].mounted / "storage-pools/fast/containers/c1/rootfs/root"
     run("cp", "--reflink=always", str(folder / "large"), str(folder / "copy"))
@@ -115,7 +115,7 @@ def test_a_file_that_was_copied_since_does_not_travel(c1: Traveller) -> None:
     assert c1.move(3) < SMALL
 
 
-def test_subvolumes_in_a_container_move_along_and_only_their_change_travels(c1: Traveller) -> None:
+def test_nested_subvolumes_move_incrementally(c1: Traveller) -> None:
     def volume(member: int, name: str = "containers/c1") -> Path:
         return c1.cluster[member].mounted / "storage-pools/fast" / name
 
@@ -131,7 +131,7 @@ def test_subvolumes_in_a_container_move_along_and_only_their_change_travels(c1: 
         assert (volume(target) / "rootfs/a/large").read_bytes() == large
 
 
-def test_a_damaged_base_costs_only_time(c1: Traveller) -> None:
+def test_damaged_cached_parent_falls_back_to_full_transfer(c1: Traveller) -> None:
     c1.move(3)
     [base] = c1.kept(2)
     subvolumes.delete(base / "new/1")
@@ -139,13 +139,13 @@ def test_a_damaged_base_costs_only_time(c1: Traveller) -> None:
     assert c1.move(3) < SMALL
 
 
-def test_a_move_frees_the_room_of_a_pool_that_is_half_full(c1: Traveller) -> None:
+def test_move_cache_is_dropped_when_pool_is_half_full(c1: Traveller) -> None:
     c1.write("more", 200 << 20)
     c1.move(3)
     c1.until_nothing_is_kept()
 
 
-def test_what_is_kept_expires(c1: Traveller) -> None:
+def test_move_cache_expires(c1: Traveller) -> None:
     c1.move(3)
     os.utime(c1.kept(2)[0], (0, 0))
     c1.lxc("config", "set", "cluster.move_cache_expiry", "48")
@@ -156,7 +156,7 @@ def test_what_is_kept_expires(c1: Traveller) -> None:
     c1.lxc("config", "unset", "cluster.move_cache_expiry")
 
 
-def test_snapshots_go_on_sharing_their_data_in_another_pool(c1: Traveller) -> None:
+def test_snapshots_share_extents_after_transfer_to_another_pool(c1: Traveller) -> None:
     def used() -> int:
         return int(c1.cluster[1].get("/1.0/storage-pools/other/resources?target=m2")["space"]["used"])
 

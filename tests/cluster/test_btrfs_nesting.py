@@ -1,4 +1,4 @@
-"""A daemon that dies while it copies the subvolumes in a container leaves none of the copies."""
+"""A daemon crash while copying nested btrfs subvolumes leaks none of them."""
 
 from pathlib import Path
 
@@ -20,7 +20,7 @@ REQUESTS = {
 
 
 @pytest.mark.parametrize("work", REQUESTS)
-def test_a_daemon_that_dies_halfway_leaves_no_subvolume(server: Daemon, fingerprint: str, work: str) -> None:
+def test_crash_during_copy_leaks_no_subvolumes(server: Daemon, fingerprint: str, work: str) -> None:
     def top() -> Path:
         return server.mounted / "storage-pools/fast"
 

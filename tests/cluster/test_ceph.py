@@ -1,5 +1,7 @@
-"""Containers and volumes on Ceph, in a cluster whose members all see them (spec/storage.md). Needs the kernel's rbd:
-scripts/uml has it, and scripts/lab, where it takes far longer."""
+"""Containers and custom volumes on a Ceph pool shared by all members.
+
+Requires the rbd kernel module, which scripts/uml and the much slower scripts/lab provide.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,7 +22,7 @@ IN_USE = "is in use on the host"
 
 
 class Place(NamedTuple):
-    """Three members that use a Ceph, and an image. The fourth host of their switch is Ceph's."""
+    """Three members, a Ceph cluster on a fourth host, and an image."""
 
     members: Cluster
     ceph: Ceph
@@ -35,11 +37,11 @@ class Place(NamedTuple):
         return self.members[2]
 
     def images(self, pool: str) -> list[str]:
-        """The names of the images in an OSD pool."""
+        """List the RBD images in an OSD pool."""
         return self.ceph.run("rbd", "ls", pool).split()
 
     def has_pool(self, name: str) -> bool:
-        """Whether there is an OSD pool."""
+        """Return whether an OSD pool exists."""
         return name in self.ceph.run("ceph", "osd", "pool", "ls").split()
 
 
@@ -62,7 +64,7 @@ def place(directory: Path, image: bytes) -> Iterator[Place]:
 
 @pytest.fixture
 def pool(place: Place) -> Iterator[Place]:
-    """With the pool `shared`, made by the second member; it and its containers are removed."""
+    """The pool `shared`, created through the second member. It is deleted afterwards with its containers."""
     place.two.post(POOLS, {"name": "shared", "driver": "ceph", "config": {"volume.size": "256MiB"}})
     for member in place.members.members:
         within(10, f"{member.name} has the pool", lambda member=member: member.get(f"{POOLS}/shared/resources"))
@@ -76,19 +78,19 @@ def pool(place: Place) -> Iterator[Place]:
 
 
 def launch(place: Place) -> None:
-    """c1 runs on the first member."""
+    """Create and start c1 on the first member."""
     create(place.one, "shared", "c1", place.fingerprint)
     start(place.one)
 
 
 def move(through: Daemon, target: Daemon, name: str = "c1") -> bool:
-    """Moves c1 as `lxc move` does it; True when that is done."""
+    """Move c1 as `lxc move` does. Returns True, for use with `within`."""
     through.post(f"{C1}?target={target.name}", {"name": name, "migration": True, "live": False})
     return True
 
 
 @pytest.mark.extension("storage_driver_ceph")
-def test_a_container_is_put_back_after_a_restart_of_the_daemon(pool: Place) -> None:
+def test_snapshot_restore_after_daemon_restart(pool: Place) -> None:
     launch(pool)
     assert "container_c1" in pool.images("shared")
     assert pool.two.get(f"{POOLS}/shared")["config"]["volatile.pool.pristine"] == "true"
@@ -96,7 +98,7 @@ def test_a_container_is_put_back_after_a_restart_of_the_daemon(pool: Place) -> N
 
 
 @pytest.mark.extension("storage_driver_ceph")
-def test_a_container_moves_without_a_copy_under_another_name_too(pool: Place) -> None:
+def test_move_and_rename_copy_no_data(pool: Place) -> None:
     launch(pool)
     write(pool.one, "kept")
     pool.one.post(f"{C1}/snapshots", {"name": "s1"})
@@ -118,22 +120,22 @@ def test_a_container_moves_without_a_copy_under_another_name_too(pool: Place) ->
 
 
 def running_on(member: Daemon) -> list[str]:
-    """The names of the containers whose processes a host has."""
+    """List the containers that have an LXC monitor process on a member."""
     monitors = (Path(f"/proc/{pid}/cmdline").read_bytes() for pid in processes_of(member.directory))
     return [words.rstrip(b"\0").split(b" ")[-1].decode() for words in monitors if words.startswith(b"[lxc monitor]")]
 
 
 @pytest.mark.extension("storage_driver_ceph")
-def test_a_container_of_a_member_that_is_lost_goes_on_elsewhere(pool: Place) -> None:
+def test_container_of_lost_member_can_start_elsewhere(pool: Place) -> None:
     launch(pool)
     write(pool.one, "kept")
-    pool.one.post(f"{C1}/exec", {"command": ["sync"]})  # What is not on the disk goes with a host.
+    pool.one.post(f"{C1}/exec", {"command": ["sync"]})  # Unsynced writes are lost with the host.
     pool.one.kill()
     within(30, "the member is missed", lambda: pool.two.get(C1)["status"] != "Running")
     refused = pool.two.lxc("move", "c1", "--target", "m2", check=False, timeout=600)
-    assert IN_USE in refused.stderr.decode()  # Its daemon has gone, and the container goes on.
+    assert IN_USE in refused.stderr.decode()  # The daemon is dead but the container still runs.
     pool.members.switch.cut(1)
-    pool.one.sweep()  # The host has lost its power.
+    pool.one.sweep()  # Simulate a power loss.
     try:
         within(90, "Ceph has missed the host", lambda: move(pool.two, pool.two))
     finally:
@@ -149,7 +151,7 @@ def test_a_container_of_a_member_that_is_lost_goes_on_elsewhere(pool: Place) -> 
 
 
 @pytest.mark.extension("storage_driver_ceph")
-def test_a_member_that_was_cut_off_ends_what_others_have_taken_over_and_renamed(pool: Place) -> None:
+def test_partitioned_member_stops_container_taken_over_and_renamed(pool: Place) -> None:
     launch(pool)
     pool.members.switch.cut(1)
     try:
@@ -164,8 +166,8 @@ def test_a_member_that_was_cut_off_ends_what_others_have_taken_over_and_renamed(
 
 
 @pytest.mark.extension("storage_driver_ceph")
-def test_what_no_document_speaks_of_is_adopted_by_any_member(pool: Place) -> None:
-    """Here since somebody has named the images of a container anew, behind the members' backs."""
+def test_any_member_adopts_orphaned_rbd_images(pool: Place) -> None:
+    """The orphans are copies of a container's RBD images, made directly with `rbd`."""
     create(pool.one, "shared", "c1", pool.fingerprint)
     write(pool.one, "kept")
     pool.one.post(f"{C1}/snapshots", {"name": "s1"})
@@ -180,7 +182,7 @@ def test_what_no_document_speaks_of_is_adopted_by_any_member(pool: Place) -> Non
 
 
 @pytest.mark.extension("storage_driver_ceph")
-def test_a_custom_volume_goes_where_it_is_used(pool: Place) -> None:
+def test_custom_volume_follows_its_container(pool: Place) -> None:
     pool.two.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
     launch(pool)
     disk = {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}
@@ -199,7 +201,7 @@ def test_a_custom_volume_goes_where_it_is_used(pool: Place) -> None:
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
 
 
-def test_a_volume_that_was_given_up_in_vain_is_of_use_where_it_is(pool: Place) -> None:
+def test_custom_volume_stays_usable_after_failed_handover(pool: Place) -> None:
     pool.one.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
     place = pool.one.mounted / "storage-pools/shared/custom/default_data"
     (place / "note").write_text("kept")
@@ -227,12 +229,12 @@ def test_a_volume_that_was_given_up_in_vain_is_of_use_where_it_is(pool: Place) -
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
 
 
-def test_a_volume_whose_owners_are_half_changed_stays_with_its_member(pool: Place) -> None:
-    """Only that one knows of it."""
+def test_partially_shifted_volume_stays_on_its_member(pool: Place) -> None:
+    """Only that member knows about the unfinished ID shift."""
     pool.one.post(f"{POOLS}/shared/volumes/custom", {"name": "data", "config": {"size": "64MiB"}})
     files = pool.one.mounted / "storage-pools/shared/custom/default_data"
     disk = {"type": "disk", "pool": "shared", "source": "data", "path": "/data"}
-    for member, name, words in ((pool.one, "c1", "cannot be changed"), (pool.two, "c2", "are half changed")):
+    for member, name, words in ((pool.one, "c1", "Failed to shift"), (pool.two, "c2", "shift .* was interrupted")):
         create(member, "shared", name, pool.fingerprint)
         url = f"/1.0/containers/{name}"
         with pool.one.read_only(files), pytest.raises(ApiError, match=words):
@@ -243,7 +245,7 @@ def test_a_volume_whose_owners_are_half_changed_stays_with_its_member(pool: Plac
     pool.one.delete(f"{POOLS}/shared/volumes/custom/data")
 
 
-def test_a_container_that_runs_is_copied_to_another_pool_as_streams(pool: Place) -> None:
+def test_running_container_is_copied_to_another_pool_as_streams(pool: Place) -> None:
     launch(pool)
     write(pool.one, "before")
     pool.one.post(f"{C1}/snapshots", {"name": "s1"})
@@ -260,7 +262,7 @@ def test_a_container_that_runs_is_copied_to_another_pool_as_streams(pool: Place)
 
 
 @pytest.mark.extension("storage_ceph_force_osd_reuse")
-def test_an_osd_pool_of_another_server_is_only_used_by_who_says_so(pool: Place) -> None:
+def test_osd_pool_in_use_requires_force_reuse(pool: Place) -> None:
     config = {"ceph.osd.pool_name": "shared"}
     twice = {"name": "again", "driver": "ceph", "config": config}
     with pytest.raises(ApiError, match='Set "ceph.osd.force_reuse=true" to force LXD to reuse the pool'):
@@ -273,9 +275,9 @@ def test_an_osd_pool_of_another_server_is_only_used_by_who_says_so(pool: Place) 
 
 
 @pytest.mark.extension("storage_ceph_user_name")
-def test_ceph_is_asked_as_the_user_that_is_named(place: Place) -> None:
+def test_ceph_user_name_selects_credentials(place: Place) -> None:
     asked = {"name": "theirs", "driver": "ceph", "config": {"ceph.user.name": "tenant"}}
-    with pytest.raises(ApiError, match="answers client.tenant: .* keyring of this user"):
+    with pytest.raises(ApiError, match="responds to client.tenant. .* this user has a keyring"):
         place.one.post(POOLS, asked)
     keys = place.ceph.run("ceph", "auth", "get-or-create", "client.tenant", "mon", "allow *", "osd", "allow *")
     (place.one.directory.parent.parent / "ceph/client.tenant.key").write_text(keys)

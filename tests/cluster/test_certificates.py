@@ -1,4 +1,4 @@
-"""The certificates of servers and cluster, replaced while everything runs, and those that have expired."""
+"""Replacing server and cluster certificates at run time, and handling expired ones."""
 
 import json
 import os
@@ -28,7 +28,7 @@ _SHOWN = "import ssl, sys; print(ssl.get_server_certificate((sys.argv[1], 8443),
 
 @pytest.fixture(scope="module")
 def three(directory: Path) -> Iterator[Cluster]:
-    """A cluster of three."""
+    """A three-member cluster."""
     made = Cluster(directory / "t", 3, f"lxdk{os.getpid() % 1000}", "10.102.0")
     try:
         made.start().form(storage_pools=[POOL])
@@ -44,14 +44,14 @@ def members(member: Daemon) -> list[dict[str, object]]:
 
 
 def shown(member: Daemon) -> str:
-    """The fingerprint of what a member shows to a client."""
+    """Return the fingerprint of the certificate that a member presents to clients."""
     argv = [*host_of(member).enter, sys.executable, "-c", _SHOWN, member.address.removesuffix(":8443")]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=20)
     return fingerprint_of_pem(done.stdout) if done.returncode == 0 else done.stderr
 
 
 def kept(directory: Path, pair: KeyPair) -> list[str]:
-    """The paths of certificate and key in a directory."""
+    """Save a key pair in a directory and return the paths of the certificate and the key."""
     keypair.save(directory, "given", pair)
     return [str(directory / "given.crt"), str(directory / "given.key")]
 
@@ -61,7 +61,7 @@ def body(pair: KeyPair) -> dict[str, str]:
 
 
 def all_show(cluster: Cluster, fingerprint: str) -> None:
-    """Waits until every member shows a certificate, and says so."""
+    """Wait until every member presents and reports the given certificate."""
     for member in cluster.members:
         within(10, f"{member.name} shows it", lambda member=member: shown(member) == fingerprint)
         assert member.get("/1.0")["environment"]["certificate_fingerprint"] == fingerprint
@@ -69,7 +69,7 @@ def all_show(cluster: Cluster, fingerprint: str) -> None:
 
 
 def all_write(cluster: Cluster, name: str) -> None:
-    """Waits until each member can write, and sees what the others wrote."""
+    """Wait until every member can write, then check that each sees the others' writes."""
     for member in cluster.members:
         profile = {"name": f"{name}-{member.name}"}
         within(15, f"{member.name} writes", lambda member=member, profile=profile: write(member, profile))
@@ -79,12 +79,12 @@ def all_write(cluster: Cluster, name: str) -> None:
 
 
 def write(member: Daemon, profile: dict[str, str]) -> bool:
-    """Whether the profile is there now."""
+    """Create a profile and return whether it now exists."""
     return member.request("POST", "/1.0/profiles", profile)[0] in (201, 409)
 
 
 @pytest.mark.extension("clustering_update_cert")
-def test_the_clusters_certificate_is_replaced_while_its_leader_is_away(three: Cluster, tmp_path: Path) -> None:
+def test_cluster_certificate_is_replaced_while_leader_is_offline(three: Cluster, tmp_path: Path) -> None:
     away = three.leader()
     here = [member for member in three.members if member is not away]
     away.kill()
@@ -98,7 +98,7 @@ def test_the_clusters_certificate_is_replaced_while_its_leader_is_away(three: Cl
     all_write(three, "after-lxc")
 
 
-def test_a_member_that_lost_its_store_too_comes_back(three: Cluster, tmp_path: Path) -> None:
+def test_member_with_lost_database_rejoins_after_replacement(three: Cluster, tmp_path: Path) -> None:
     lost = three[3] if three.leader() is not three[3] else three[2]
     lost.kill()
     shutil.rmtree(lost.directory / "raft")
@@ -115,7 +115,7 @@ def test_a_member_that_lost_its_store_too_comes_back(three: Cluster, tmp_path: P
 
 
 @pytest.mark.parametrize("delay", [0.01, 0.03])
-def test_a_member_that_dies_while_it_replaces_the_clusters_certificate_agrees(three: Cluster, delay: float) -> None:
+def test_members_agree_after_crash_during_certificate_replacement(three: Cluster, delay: float) -> None:
     dying, pair = three[2], make()
     before = shown(three[1])
     die_during(dying, "/1.0/cluster/certificate", body(pair), delay)
@@ -127,7 +127,7 @@ def test_a_member_that_dies_while_it_replaces_the_clusters_certificate_agrees(th
 
 
 def die_during(member: Daemon, path: str, body: object, delay: float) -> None:
-    """kill -9 so many seconds after a request was sent."""
+    """Send a PUT request and kill the member after `delay` seconds."""
 
     def ask() -> None:
         try:
@@ -149,13 +149,13 @@ def bad_pairs() -> list[tuple[KeyPair, str]]:
         (KeyPair("", ""), "Certificate must be base64 encoded PEM certificate"),
         (KeyPair(good.certificate, "nonsense"), "Private key must be base64 encoded PEM key"),
         (KeyPair(good.certificate, other.key), "The private key does not belong to the certificate"),
-        (pair_until(-2), "and not now"),
-        (pair_until(1000), "and not now"),
+        (pair_until(-2), "expired or not yet valid"),
+        (pair_until(1000), "expired or not yet valid"),
         (pair_until(100, weak=True), "TLS cannot use this certificate"),
     ]
 
 
-def test_a_pair_that_no_server_can_show_changes_nothing(three: Cluster) -> None:
+def test_unusable_key_pair_changes_nothing(three: Cluster) -> None:
     before, own = shown(three[1]), (three[2].directory / "server.crt").read_text()
     for pair, words in bad_pairs():
         for path, wanted in (
@@ -169,7 +169,7 @@ def test_a_pair_that_no_server_can_show_changes_nothing(three: Cluster) -> None:
     assert (three[2].directory / "server.crt").read_text() == own
 
 
-def test_a_members_own_key_is_replaced_through_another_member(three: Cluster, tmp_path: Path) -> None:
+def test_member_key_is_replaced_through_another_member(three: Cluster, tmp_path: Path) -> None:
     member, shared, pair = three[2], shown(three[1]), make()
     old = tmp_path / "old"
     old.mkdir()
@@ -187,26 +187,26 @@ def test_a_members_own_key_is_replaced_through_another_member(three: Cluster, tm
     all_write(three, "after-own-restart")
 
 
-def test_a_member_refuses_no_write_while_its_links_are_dialled_with_its_new_key(three: Cluster) -> None:
-    """All links of the leader break at once: it is the one that talks to all."""
+def test_writes_succeed_while_member_reconnects_with_new_key(three: Cluster) -> None:
+    """Replacing the leader's key breaks all its peer connections at once."""
     pair, leader = make(), three[int(three[1].get("/internal/cluster/status")["leader"].removeprefix("m"))]
     leader.put("/internal/certificate", {"certificate": pair.certificate, "key": pair.key})
     with ThreadPoolExecutor(20) as clients:
         writes = []
         for number in range(20):
             writes.append(clients.submit(leader.request, "POST", "/1.0/profiles", {"name": f"meanwhile{number}"}))
-            time.sleep(0.02)  # One that came before the break would wait through all of it.
+            time.sleep(0.02)  # Spread the writes so that some arrive while the connections are down.
     assert {write.result()[0] for write in writes} == {201}
 
 
 def reads_as(member: Daemon, keys: Path) -> str:
-    """The status of a request for trusted callers, made with the key pair `server` of a directory."""
+    """Return the HTTP status of a trusted-only request made with the `server` key pair in `keys`."""
     pair = ["--cert", f"{keys}/server.crt", "--key", f"{keys}/server.key"]
     argv = ["curl", "-sk", "-o", "/dev/null", "-w", "%{http_code}", *pair, f"https://{member.address}/1.0/profiles"]
     return subprocess.run([*host_of(member).enter, *argv], capture_output=True, text=True, timeout=20).stdout
 
 
-def test_a_members_own_key_stays_while_another_member_is_away(three: Cluster) -> None:
+def test_member_key_is_not_replaced_while_peer_is_offline(three: Cluster) -> None:
     pair, before = make(), (three[2].directory / "server.crt").read_text()
     three[3].kill()
     away = "Nothing was changed: m3 must know the new key before it is used"
@@ -217,7 +217,7 @@ def test_a_members_own_key_stays_while_another_member_is_away(three: Cluster) ->
     all_write(three, "after-away")
 
 
-def test_a_members_own_key_stays_while_another_member_hangs(three: Cluster) -> None:
+def test_member_key_is_not_replaced_while_peer_hangs(three: Cluster) -> None:
     pair, before = make(), (three[2].directory / "server.crt").read_text()
     leader = three[2].get("/internal/cluster/status")["leader"]
     hangs = three[1] if leader == "m3" else three[3]
@@ -235,7 +235,7 @@ def test_a_members_own_key_stays_while_another_member_hangs(three: Cluster) -> N
 
 
 @pytest.mark.parametrize("delay", [0.01, 0.04])
-def test_a_member_that_dies_while_it_takes_a_key_goes_on_with_one_of_the_two(three: Cluster, delay: float) -> None:
+def test_crash_during_key_replacement_leaves_old_or_new_key(three: Cluster, delay: float) -> None:
     member, pair = three[2], make()
     before = keypair.load(member.directory, "server")
     die_during(member, "/internal/certificate", {"certificate": pair.certificate, "key": pair.key}, delay)
@@ -246,7 +246,7 @@ def test_a_member_that_dies_while_it_takes_a_key_goes_on_with_one_of_the_two(thr
     assert keypair.load(member.directory, "server") == pair
 
 
-def test_expired_certificates_warn_and_stop_nothing(directory: Path) -> None:
+def test_expired_certificates_only_cause_warnings(directory: Path) -> None:
     made = Cluster(directory / "old", 2, f"lxde{os.getpid() % 1000}", "10.104.0")
     first, second = made.members
     for member, days in ((first, -1.5), (second, 9.5)):
@@ -271,13 +271,13 @@ def test_expired_certificates_warn_and_stop_nothing(directory: Path) -> None:
         made.stop()
 
 
-def test_a_server_in_no_cluster_shows_its_own_and_who_joins_later_the_clusters(directory: Path, tmp_path: Path) -> None:
+def test_standalone_presents_server_and_joiner_cluster_certificate(directory: Path, tmp_path: Path) -> None:
     made = Cluster(directory / "late", 2, f"lxdl{os.getpid() % 1000}", "10.105.0")
     try:
         first, joiner = made.start().members
         first.patch("/1.0", {"config": {"core.https_address": first.address, "core.trust_password": PASSWORD}})
         own, pair = make(), make()
-        with pytest.raises(ApiError, match="lxd-node certificate replaces its own"):
+        with pytest.raises(ApiError, match="lxd-node certificate. to replace its own"):
             first.put("/1.0/cluster/certificate", body(pair))
         first.command("certificate", *kept(tmp_path, own))
         assert shown(first) == own.fingerprint
@@ -309,11 +309,11 @@ for hello in (b"", b"", b"\\xff" * 9, bytes.fromhex("0000001a82a474797065a568656
 """
 
 
-def test_a_member_that_hangs_up_or_says_something_else_ends_nobody(three: Cluster) -> None:
+def test_peer_disconnect_or_invalid_hello_is_harmless(three: Cluster) -> None:
     enter = host_of(three[2]).enter
     address = three[1].address.removesuffix(":8443")
     subprocess.run([*enter, sys.executable, "-c", _HANG_UP, address, str(three[2].directory)], check=True, timeout=30)
-    refused = "the other end says cluster other"
+    refused = "the peer sent cluster other"
     within(5, "the last hello was refused", lambda: refused in three[1].output())
     all_write(three, "after-hang-up")
 
@@ -338,7 +338,7 @@ with socket.create_server((sys.argv[1], 8443)) as listening:
 """
 
 
-def test_a_removed_member_can_pose_as_nobody(directory: Path, tmp_path: Path) -> None:
+def test_removed_member_cannot_impersonate_a_member(directory: Path, tmp_path: Path) -> None:
     made = Cluster(directory / "thief", 3, f"lxdr{os.getpid() % 1000}", "10.106.0")
     try:
         made.start().form(storage_pools=[POOL])
@@ -353,7 +353,7 @@ def test_a_removed_member_can_pose_as_nobody(directory: Path, tmp_path: Path) ->
         first.command("cluster", "remove", "--force", thief.name)
         assert reads_as(first, keys) == "403"
         within(5, "all show another one", lambda: before != shown(first) == shown(second))
-        # It takes the address of a member that is away, with the key that all members had.
+        # The removed member takes an offline member's address and presents the old cluster certificate.
         second.kill()
         argv = [*host_of(second).enter, sys.executable, "-c", _POSE, second.address.removesuffix(":8443"), str(keys)]
         assert subprocess.run(argv, capture_output=True, text=True, timeout=60).stdout == ""

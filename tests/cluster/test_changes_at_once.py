@@ -1,4 +1,4 @@
-"""Changes of one object that come at the same moment, through different members."""
+"""Concurrent updates of one object through different members."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor
@@ -30,7 +30,7 @@ def paths(cluster: Cluster, cluster_fingerprint: str) -> dict[str, str]:
 
 
 def _patch_at_once(cluster: Cluster, path: str, field: str, keys: list[str], headers: dict[str, str]) -> list[str]:
-    """Sets each key by a request of its own; returns those that were acknowledged."""
+    """Set each key in a separate concurrent request and return the keys that were acknowledged."""
 
     def patch(number: int) -> int:
         return cluster[number % 3 + 1].request("PATCH", path, {field: {keys[number]: "set"}}, headers)[0]
@@ -40,21 +40,21 @@ def _patch_at_once(cluster: Cluster, path: str, field: str, keys: list[str], hea
 
 
 @OBJECTS
-def test_no_patch_undoes_another_one(cluster: Cluster, paths: dict[str, str], kind: str) -> None:
+def test_concurrent_patches_lose_no_update(cluster: Cluster, paths: dict[str, str], kind: str) -> None:
     field = "properties" if kind == "image" else "config"
     done = _patch_at_once(cluster, paths[kind], field, [f"user.all{one}" for one in range(6)], {})
     assert done and set(done) <= set(cluster[1].get(paths[kind])[field])
 
 
 @OBJECTS
-def test_one_change_is_made_under_an_etag(cluster: Cluster, paths: dict[str, str], kind: str) -> None:
+def test_only_one_update_succeeds_per_etag(cluster: Cluster, paths: dict[str, str], kind: str) -> None:
     field = "properties" if kind == "image" else "config"
     read = {"If-Match": cluster[1].request("GET", paths[kind])[1]["etag"]}
     assert len(_patch_at_once(cluster, paths[kind], field, [f"user.one{one}" for one in range(6)], read)) == 1
 
 
-def test_one_change_of_the_server_is_made_under_an_etag(cluster: Cluster) -> None:
-    """Each member has an ETag of its own. `lxc config set` sends all keys back under it."""
+def test_only_one_server_update_succeeds_per_etag(cluster: Cluster) -> None:
+    """Each member has its own ETag, with which `lxc config set` sends all keys back."""
     etags = [{"If-Match": member.request("GET", "/1.0")[1]["etag"]} for member in cluster.members]
 
     def patch(number: int) -> int:
@@ -65,7 +65,7 @@ def test_one_change_of_the_server_is_made_under_an_etag(cluster: Cluster) -> Non
         assert sorted(threads.map(patch, range(6))) == [200] + [412] * 5
 
 
-def test_no_patch_of_an_alias_undoes_another_one(cluster: Cluster, cluster_fingerprint: str) -> None:
+def test_concurrent_alias_patches_lose_no_update(cluster: Cluster, cluster_fingerprint: str) -> None:
     path, body = "/1.0/images/aliases/both", json.dumps({"target": cluster_fingerprint}).encode()
     cluster[1].post("/1.0/images/aliases", {"name": "both", "target": cluster_fingerprint})
     with closing(UnixConnection(str(cluster[1].socket), 30)) as slow:
@@ -78,10 +78,10 @@ def test_no_patch_of_an_alias_undoes_another_one(cluster: Cluster, cluster_finge
 
 
 @pytest.mark.parametrize("kind", ["network", "pool", "image", "profile", "alias", "server"])
-def test_a_change_that_was_made_is_not_refused_for_its_etag_when_it_is_repeated(
+def test_retry_of_committed_update_does_not_fail_etag_check(
     cluster: Cluster, paths: dict[str, str], cluster_fingerprint: str, kind: str
 ) -> None:
-    """412 says that it was not made: the client would read anew, and make it a second time."""
+    """A 412 means "not applied", so the client would read again and apply the change twice."""
     if kind == "alias":
         cluster[1].post("/1.0/images/aliases", {"name": "again", "target": cluster_fingerprint})
     path = (paths | {"alias": "/1.0/images/aliases/again", "server": "/1.0"})[kind]

@@ -1,4 +1,4 @@
-"""Two minutes of faults on a real cluster: every history has an order, nothing is lost, and nobody repairs by hand."""
+"""Random faults on a real cluster: histories stay linearizable and members recover unaided."""
 
 import os
 
@@ -18,7 +18,7 @@ SWITCHED_OFF = [
 
 
 @pytest.mark.timeout(600)
-def test_a_cluster_under_faults_keeps_what_it_promises() -> None:
+def test_cluster_is_linearizable_under_random_faults() -> None:
     report = chaos(seed=int(os.environ.get("CHAOS_SEED", "4")), seconds=120, members=3)
     print(report)
     assert sum(report.operations.values()) > 500
@@ -27,12 +27,12 @@ def test_a_cluster_under_faults_keeps_what_it_promises() -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("off", "only"), SWITCHED_OFF)
-def test_what_is_switched_off_is_missed(off: str, only: str) -> None:
-    """Without syncs, or when one that failed counts, a power cut leaves less than was acknowledged, or no whole store,
-    so that members do not come back. Reads that nobody confirmed are old ones, and so are those
-    of a member that is behind a slow link, when it does not say that it could not ask.
+def test_chaos_run_detects_disabled_safeguard(off: str, only: str) -> None:
+    """Each disabled safeguard must make the run fail.
 
-    Real time decides whether a fault hits what can be lost, so one run may miss it; four do not."""
+    Skipping fsync or ignoring its errors loses acknowledged writes or corrupts the database. Unconfirmed reads, and
+    stale reads not marked as such, break linearizability. Detection depends on timing, so up to four seeds are tried.
+    """
     with pytest.raises(AssertionError, match="not linearizable|all members are well"):
         for seed in range(1, 5):
             chaos(seed=seed, seconds=15, members=3, off=off, only=[only])

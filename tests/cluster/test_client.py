@@ -1,4 +1,4 @@
-"""The real `lxc` client: what it lists, and what it hears (spec/client.md)."""
+"""Listing containers and monitoring events with the real `lxc` client."""
 
 from collections.abc import Iterator
 
@@ -27,7 +27,7 @@ def containers(cluster: Cluster, image: bytes) -> Iterator[list[str]]:
 
 
 def listed(member: Daemon, *argv: str) -> list[list[str]]:
-    """The rows of `lxc list`: name, state, location."""
+    """Return the rows of `lxc list`: name, state and location."""
     text = member.lxc("list", "--format", "csv", "-c", "nsL", *argv).stdout.decode()
     return [line.split(",") for line in text.splitlines()]
 
@@ -46,7 +46,7 @@ def test_every_member_lists_and_filters_all_containers(cluster: Cluster, contain
 
 
 @pytest.mark.extension("container_full")
-def test_one_list_has_the_states_of_the_containers_of_all_members(cluster: Cluster, containers: list[str]) -> None:
+def test_recursive_list_includes_state_from_all_members(cluster: Cluster, containers: list[str]) -> None:
     cluster[1].post("/1.0/containers/off-m3/snapshots", {"name": "kept"})
     snapshots = cluster[1].get("/1.0/containers/off-m3/snapshots?recursion=1")
     for member in cluster.members:
@@ -66,7 +66,7 @@ def test_one_list_has_the_states_of_the_containers_of_all_members(cluster: Clust
 
 
 @pytest.mark.extension("event_lifecycle")
-def test_lifecycle_events_are_heard_on_every_member_once(cluster: Cluster, containers: list[str]) -> None:
+def test_lifecycle_events_reach_every_member_once(cluster: Cluster, containers: list[str]) -> None:
     def poke() -> None:
         for value in ("1", "2"):
             cluster[1].patch("/1.0/containers/off-m3", {"config": {"user.poke": value}})

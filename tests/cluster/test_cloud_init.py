@@ -1,4 +1,4 @@
-"""cloud-init in a Debian guest on a cluster of three, and the instance ID that tells it when to run."""
+"""cloud-init in a Debian guest, and the instance ID that makes it run again."""
 
 import io
 import json
@@ -91,7 +91,7 @@ def _address(member: Daemon, name: str) -> str:
 
 @pytest.mark.extension("cloud_init")
 @pytest.mark.parametrize("datasource", ["nocloud", "lxd"])
-def test_user_data_creates_a_user_with_an_ssh_key_and_a_service(
+def test_user_data_creates_user_ssh_key_and_service(
     cluster: Cluster, directory: Path, tmp_path: Path, datasource: str
 ) -> None:
     client, holder, name = cluster[1], cluster[3], f"web-{datasource}"
@@ -124,7 +124,7 @@ def test_user_data_creates_a_user_with_an_ssh_key_and_a_service(
         client.lxc("image", "delete", name, check=False)
 
 
-def test_the_instance_id_changes_when_cloud_init_must_run_again(cluster: Cluster) -> None:
+def test_instance_id_changes_when_cloud_init_must_rerun(cluster: Cluster) -> None:
     member = cluster[2]
     seen: list[str] = []
 
@@ -162,7 +162,7 @@ def test_the_instance_id_changes_when_cloud_init_must_run_again(cluster: Cluster
     member.lxc("delete", "c1", "c3")
 
 
-def test_a_profile_change_renews_more_ids_than_one_transaction_takes(cluster: Cluster) -> None:
+def test_profile_change_renews_instance_ids_in_several_batches(cluster: Cluster) -> None:
     member = cluster[1]
     member.post("/1.0/profiles", {"name": "many"})
     for number in range(BATCH + 1):

@@ -1,4 +1,4 @@
-"""Members of one cluster: forming it, answering for each other, losing and taking back members (spec/clustering.md)."""
+"""Cluster basics: joining, replication, and the loss and return of members."""
 
 import json
 import subprocess
@@ -14,7 +14,7 @@ from tests.harness.daemons import PASSWORD, ApiError, Cluster, Daemon, within
 
 
 def roles(member: Daemon) -> dict[str, bool]:
-    """name -> votes, as a member sees it."""
+    """Map each member's name to whether it is a voter, as seen by `member`."""
     return {one["server_name"]: one["database"] for one in member.get("/1.0/cluster/members?recursion=1")}
 
 
@@ -23,7 +23,7 @@ def profiles(member: Daemon) -> set[str]:
 
 
 @pytest.mark.extension("clustering")
-def test_every_member_shows_the_same_three_members(cluster: Cluster) -> None:
+def test_every_member_lists_the_same_members(cluster: Cluster) -> None:
     for member in cluster.members:
         shown = member.get("/1.0/cluster/members?recursion=1")
         assert [one["server_name"] for one in shown] == ["m1", "m2", "m3"]
@@ -36,14 +36,14 @@ def test_every_member_shows_the_same_three_members(cluster: Cluster) -> None:
 
 
 @pytest.mark.extension("clustering_join")
-def test_a_joining_member_is_asked_for_the_keys_that_each_has_for_itself(cluster: Cluster) -> None:
+def test_cluster_info_lists_member_specific_config(cluster: Cluster) -> None:
     shown = cluster[2].get("/1.0/cluster")
     assert (shown["server_name"], shown["enabled"]) == ("m2", True)
     source = {"entity": "storage-pool", "name": "default", "key": "source", "value": ""}
     assert source | {"description": '"source" property for storage pool "default"'} in shown["member_config"]
 
 
-def test_what_is_written_through_one_member_is_read_through_all(cluster: Cluster) -> None:
+def test_write_is_visible_through_all_members(cluster: Cluster) -> None:
     for number, member in enumerate(cluster.members):
         member.post("/1.0/profiles", {"name": f"seen{number}"})
         for other in cluster.members:
@@ -52,7 +52,7 @@ def test_what_is_written_through_one_member_is_read_through_all(cluster: Cluster
     assert "seen0" not in profiles(cluster[1])
 
 
-def test_of_two_writes_with_one_etag_through_two_members_one_is_refused(cluster: Cluster) -> None:
+def test_outdated_etag_is_rejected_on_another_member(cluster: Cluster) -> None:
     cluster[1].post("/1.0/profiles", {"name": "raced"})
     _status, headers, _body = cluster[2].request("GET", "/1.0/profiles/raced")
     match = {"If-Match": headers["etag"]}
@@ -63,28 +63,28 @@ def test_of_two_writes_with_one_etag_through_two_members_one_is_refused(cluster:
     assert cluster[2].get("/1.0/profiles/raced")["config"] == {"user.by": "1"}
 
 
-def test_a_change_repeated_under_its_transaction_id_is_done_once(cluster: Cluster) -> None:
+def test_retry_with_same_transaction_id_is_applied_once(cluster: Cluster) -> None:
     id = {"X-LXD-Node-Transaction": cluster[2].get("/internal/transaction")}
     cluster[1].ask("POST", "/1.0/profiles", {"name": "once"}, id)
     cluster[2].ask("POST", "/1.0/profiles", {"name": "once"}, id)
     cluster[3].delete("/1.0/profiles/once")
     cluster[3].ask("POST", "/1.0/profiles", {"name": "once"}, id)
     assert "once" not in profiles(cluster[1])
-    with pytest.raises(ApiError, match="uuid"):
+    with pytest.raises(ApiError, match="not a valid UUID"):
         cluster[1].ask("POST", "/1.0/profiles", {"name": "x"}, {"X-LXD-Node-Transaction": "not one"})
 
 
-def test_a_change_that_would_be_done_again_refuses_a_transaction_id(cluster: Cluster) -> None:
-    """It was ignored: the repeat undid what others had changed meanwhile."""
+def test_non_idempotent_request_rejects_transaction_id(cluster: Cluster) -> None:
+    """Regression: if the ID is ignored, a retry overwrites other clients' changes."""
     url, id = "/1.0/containers/again", {"X-LXD-Node-Transaction": cluster[2].get("/internal/transaction")}
     cluster[1].post("/1.0/containers", {"name": "again", "source": {"type": "none"}, "config": {"user.by": "others"}})
-    with pytest.raises(ApiError, match="takes no X-LXD-Node-Transaction") as refused:
+    with pytest.raises(ApiError, match="does not support X-LXD-Node-Transaction") as refused:
         cluster[2].ask("PATCH", url, {"config": {"user.by": "repeat"}}, id)
     assert refused.value.code == 400 and cluster[1].get(url)["config"]["user.by"] == "others"
     cluster[1].delete(url)
 
 
-def test_the_words_for_unknown_members_and_targets_are_lxds(cluster: Cluster) -> None:
+def test_cluster_error_messages_match_lxd(cluster: Cluster) -> None:
     with pytest.raises(ApiError, match="^Node 'm9' not found$") as missing:
         cluster[1].get("/1.0/cluster/members/m9")
     assert missing.value.code == 404
@@ -97,13 +97,13 @@ def test_the_words_for_unknown_members_and_targets_are_lxds(cluster: Cluster) ->
         cluster[1].put("/1.0/cluster", {"enabled": True, "server_name": "again"})
 
 
-def test_a_member_is_renamed_through_another_one(cluster: Cluster) -> None:
+def test_member_is_renamed_through_another_member(cluster: Cluster) -> None:
     cluster[1].post("/1.0/cluster/members/m2", {"server_name": "zwei"})
     assert "zwei" in roles(cluster[3])
     cluster[1].post("/1.0/cluster/members/zwei", {"server_name": "m2"})
 
 
-def test_a_wrong_password_leaves_no_trace_and_the_join_can_be_repeated(cluster: Cluster, directory: Path) -> None:
+def test_join_with_wrong_password_changes_nothing_and_can_be_retried(cluster: Cluster, directory: Path) -> None:
     cluster.switch.up(4)
     joiner = Daemon(directory / "m4", cluster.switch.host(4), "m4").start().wait_ready()
     try:
@@ -135,7 +135,7 @@ def test_a_wrong_password_leaves_no_trace_and_the_join_can_be_repeated(cluster: 
         joiner.stop()
 
 
-def test_a_server_with_containers_is_not_let_in(cluster: Cluster, directory: Path) -> None:
+def test_server_with_containers_cannot_join(cluster: Cluster, directory: Path) -> None:
     cluster.switch.up(4)
     joiner = Daemon(directory / "m5", cluster.switch.host(4), "m5").start().wait_ready()
     try:
@@ -160,7 +160,7 @@ def test_a_server_with_containers_is_not_let_in(cluster: Cluster, directory: Pat
 
 
 class Writer:
-    """Creates profiles through one member, twenty a second, and remembers which were acknowledged."""
+    """Background writer that creates 20 profiles a second and records the acknowledged ones."""
 
     def __init__(self, member: Daemon, prefix: str) -> None:
         self.acknowledged: list[str] = []
@@ -190,7 +190,7 @@ class Writer:
                 self.acknowledged.append(name)
 
 
-def test_the_leader_is_killed_under_load_and_nothing_acknowledged_is_lost(cluster: Cluster) -> None:
+def test_leader_crash_under_load_loses_no_acknowledged_write(cluster: Cluster) -> None:
     within(10, "all three vote", lambda: all(roles(cluster[1]).values()))
     leader = cluster.leader()
     other = next(member for member in cluster.members if member is not leader)
@@ -207,7 +207,7 @@ def test_the_leader_is_killed_under_load_and_nothing_acknowledged_is_lost(cluste
         assert set(writer.acknowledged) <= profiles(member)
 
 
-def test_with_one_member_off_definitions_change_and_it_has_them_when_it_is_back(cluster: Cluster) -> None:
+def test_offline_member_catches_up_after_restart(cluster: Cluster) -> None:
     absent = next(member for member in cluster.members if member is not cluster.leader())
     others = [member for member in cluster.members if member is not absent]
     absent.kill()
@@ -220,7 +220,7 @@ def test_with_one_member_off_definitions_change_and_it_has_them_when_it_is_back(
 
 
 @pytest.mark.slow
-def test_an_offline_member_is_seen_within_the_threshold(cluster: Cluster) -> None:
+def test_offline_member_is_detected_within_threshold(cluster: Cluster) -> None:
     cluster[1].patch("/1.0", {"config": {"cluster.offline_threshold": "5"}})
     gone = next(member for member in cluster.members if member is not cluster.leader())
     watcher = next(member for member in cluster.members if member is not gone)
@@ -242,7 +242,7 @@ def test_an_offline_member_is_seen_within_the_threshold(cluster: Cluster) -> Non
     within(5, "it is online again", lambda: watcher.get(f"/1.0/cluster/members/{gone.name}")["status"] == "Online")
 
 
-def test_without_a_quorum_reads_answer_stale_and_writes_fail_at_once(cluster: Cluster) -> None:
+def test_without_quorum_reads_are_stale_and_writes_fail_fast(cluster: Cluster) -> None:
     first, *others = cluster.members
     for member in others:
         member.kill()
@@ -265,7 +265,7 @@ def test_without_a_quorum_reads_answer_stale_and_writes_fail_at_once(cluster: Cl
 
 
 def stale(member: Daemon) -> tuple[int, dict[str, str], bytes] | None:
-    """The answer of a list, once it says that it is stale."""
+    """List the profiles and return the response if it is marked stale."""
     answer = member.request("GET", "/1.0/profiles")
     return answer if "x-lxd-node-stale" in answer[1] else None
 
@@ -282,11 +282,11 @@ with context.wrap_socket(socket.create_connection((host, int(port)))) as stream:
 """
 
 
-def test_a_stream_of_a_member_that_dies_in_its_first_words_harms_nobody(cluster: Cluster) -> None:
+def test_peer_disconnect_during_hello_is_harmless(cluster: Cluster) -> None:
     first, second = cluster[1], cluster[2]
     enter, (address, port) = host_of(second).enter, first.address.split(":")
     script = [*enter, sys.executable, "-c", HALF_A_HELLO, str(second.directory), address, port]
     subprocess.run(script, check=True, timeout=20)
-    within(5, "it is noticed", lambda: "a member's stream ended" in first.output())
+    within(5, "it is noticed", lambda: "incoming Raft connection closed" in first.output())
     assert first.process is not None and first.process.poll() is None
     assert second.get("/1.0/cluster/members")

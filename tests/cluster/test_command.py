@@ -1,4 +1,4 @@
-"""The `lxd-node` command, as a person uses it: setting up, joining, looking, leaving (issue: "lxd-node")."""
+"""The `lxd-node` command: setup, cluster membership, shutdown and help."""
 
 import json
 import os
@@ -13,7 +13,7 @@ from tests.harness.daemons import PASSWORD, Cluster, Daemon, within
 
 @pytest.fixture
 def servers(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """Two servers that were never set up."""
+    """Two uninitialized servers."""
     made = Cluster(directory / tmp_path.name[-8:], 2, f"lxdc{os.getpid() % 1000}", "10.97.0")
     try:
         yield made.start()
@@ -26,7 +26,7 @@ def out(member: Daemon, *argv: str, stdin: str = "") -> str:
 
 
 @pytest.mark.slow
-def test_two_servers_become_a_cluster_by_hand_and_part_again(servers: Cluster) -> None:
+def test_interactive_init_then_join_and_remove_member(servers: Cluster) -> None:
     first, second = servers.members
     answers = ["y", "alpha", first.address, "n", PASSWORD, PASSWORD]
     out(first, "init", stdin="\n".join(answers) + "\n")
@@ -37,11 +37,11 @@ def test_two_servers_become_a_cluster_by_hand_and_part_again(servers: Cluster) -
     join = ["cluster", "join", first.address, "--name", "beta", "--address", second.address, "--password", PASSWORD]
     wrong = second.command(*join, "--fingerprint", "00" * 32, check=False)
     assert wrong.returncode == 1
-    assert f"the server shows the certificate {fingerprint}" in wrong.stderr.decode()
-    asked = second.command(*join, check=False)  # Whether the fingerprint is right: nobody answers.
+    assert f"the server presented certificate {fingerprint}" in wrong.stderr.decode()
+    asked = second.command(*join, check=False)  # The fingerprint prompt gets no answer.
     assert asked.returncode == 130 and "there is no terminal" in asked.stderr.decode()
     wrong = second.command(*join, "--fingerprint", fingerprint, "--password", "wrong", check=False)
-    assert wrong.returncode == 1 and "The trust password is not the cluster's" in wrong.stderr.decode()
+    assert wrong.returncode == 1 and "The trust password does not match the cluster's" in wrong.stderr.decode()
     assert "beta is now a member" in out(second, *join, "--fingerprint", fingerprint)
 
     listed = out(second, "cluster", "list", "--format", "csv").splitlines()
@@ -59,7 +59,7 @@ def test_two_servers_become_a_cluster_by_hand_and_part_again(servers: Cluster) -
     )
 
 
-def test_auto_sets_up_a_server_and_a_failing_preseed_leaves_nothing(servers: Cluster) -> None:
+def test_init_auto_succeeds_and_failed_preseed_rolls_back(servers: Cluster) -> None:
     first, second = servers.members
     out(first, "init", "--auto", "--address", first.address, "--trust-password", PASSWORD)
     shown = first.get("/1.0/profiles/default")["devices"]
@@ -82,7 +82,7 @@ def test_auto_sets_up_a_server_and_a_failing_preseed_leaves_nothing(servers: Clu
     assert both.returncode == 2
 
 
-def test_the_daemon_is_waited_for_and_shut_down(servers: Cluster) -> None:
+def test_waitready_and_shutdown(servers: Cluster) -> None:
     member = servers[1]
     out(member, "waitready", "--timeout", "5")
     assert out(member, "version").startswith("lxd-node ")
@@ -97,7 +97,7 @@ def test_the_daemon_is_waited_for_and_shut_down(servers: Cluster) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_the_daemon_and_leaves_containers_running(
+def test_signal_stops_daemon_and_leaves_containers_running(
     servers: Cluster, image: bytes, number: signal.Signals
 ) -> None:
     member = servers[1]
@@ -119,7 +119,7 @@ def test_a_signal_ends_the_daemon_and_leaves_containers_running(
 
 
 @pytest.mark.slow
-def test_help_is_there_for_every_command(servers: Cluster) -> None:
+def test_commands_have_help(servers: Cluster) -> None:
     for words in ([], ["daemon"], ["init"], ["cluster"], ["cluster", "join"], ["shutdown"], ["completion"]):
         assert out(servers[1], *words, "--help").startswith("Usage: lxd-node")
     unknown = servers[1].command("clutser", check=False)

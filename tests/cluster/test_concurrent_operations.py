@@ -1,6 +1,6 @@
-"""Long operations against ordinary commands on the same container, and Ctrl-C in `lxc` (doc/operations.md).
+"""Commands on a container during a long operation, and Ctrl-C in `lxc` (doc/operations.md).
 
-Each long operation is held at a gate, so the overlap does not depend on timing or on the amount of data.
+Each long operation is paused at a gate, so the overlap does not depend on timing or on the amount of data.
 """
 
 import json
@@ -31,7 +31,7 @@ CANCELLED = "Operation cancelled by a client"
 
 @pytest.fixture(scope="module")
 def servers(directory: Path, image: bytes) -> Iterator[Cluster]:
-    """A cluster of m1 and m2 with a pool of each driver, and the separate server m3, which `lxc` knows as `other`."""
+    """A cluster of m1 and m2 with a pool per driver, and the standalone server m3 as the remote `other`."""
     made = Cluster(directory / "o", 3, PREFIX + "o")
     for member in made.members:
         member.program = [sys.executable, "-m", "tests.harness.gated"]
@@ -58,7 +58,7 @@ def servers(directory: Path, image: bytes) -> Iterator[Cluster]:
 
 @pytest.fixture
 def member(servers: Cluster) -> Iterator[Daemon]:
-    """The member m1. Afterwards all that the API lists is deleted, and nothing else may remain on any server."""
+    """The member m1. Teardown deletes its containers and images and checks all servers for leaks."""
     before = [host_state(one) for one in servers.members]
     images = {one.name: one.get("/1.0/images") for one in servers.members}
     yield servers[1]
@@ -136,7 +136,7 @@ def error_of(member: Daemon, operation: str) -> str:
 
 @contextmanager
 def held(member: Daemon, steps: Sequence[str], method: str, path: str, body: object) -> Iterator[str]:
-    """Start an operation, and hold it at one of `steps` during the block. Yields its URL."""
+    """Start an operation, pause it at one of `steps` during the block, and yield its URL."""
     with closed_gate(member.directory, steps) as reached:
         operation = begin(member, method, path, body)
         within(unhurried(20), "the operation reaches the gate", reached.exists)
@@ -144,7 +144,7 @@ def held(member: Daemon, steps: Sequence[str], method: str, path: str, body: obj
 
 
 def stop_then(member: Daemon, request: Callable[[], object]) -> None:
-    """Stop c1 if it runs, as `lxc delete --force` does. Otherwise the request would fail for that reason alone."""
+    """Stop c1 if it is running, as `lxc delete --force` does, and then send the request."""
     if member.get(URL)["status"] != "Stopped":
         change_state(member, "stop")
     request()
@@ -162,7 +162,7 @@ COMMANDS: dict[str, Callable[[Daemon, str], object]] = {
 
 
 def check_containers(member: Daemon, command: str = "") -> None:
-    """Check that no container is frozen, by its cgroup, unless the test has frozen it."""
+    """Check that no container's cgroup is frozen unless the test froze it."""
     for container in member.get("/1.0/instances?recursion=2"):
         assert container["state"]["status"] == container["status"]
         assert (container["status"] == "Frozen") == (command == "freeze")
@@ -173,7 +173,7 @@ def check_containers(member: Daemon, command: str = "") -> None:
 
 @dataclass(frozen=True)
 class LongOperation:
-    """A request, where it is held, and the commands that succeed meanwhile. `work` is its name in refusals."""
+    """A request, the steps at which it pauses and the commands allowed meanwhile. `work` names it in errors."""
 
     work: str
     running: bool
@@ -242,7 +242,7 @@ def test_command_during_long_operation(member: Daemon, driver: str, name: str, c
         check_containers(member)
         member.ask(method, path, body)  # A record or a volume left behind would keep the name.
     elif name == "copy-to-member" and command in ("stop", "delete", "rename"):
-        assert "The container was stopped by force while its files were sent" in error
+        assert "The container was force-stopped while its files were being transferred" in error
     else:
         assert error == ""
     check_containers(member, command if command in long.allowed else "")
@@ -332,7 +332,7 @@ def open_files(member: Daemon) -> list[str]:
     return [str(link.readlink()) for link in Path(f"/proc/{member.process.pid}/fd").iterdir()]
 
 
-def test_snapshots_are_protected_while_a_running_container_is_exported(member: Daemon) -> None:
+def test_snapshots_are_locked_while_running_container_is_exported(member: Daemon) -> None:
     create(member, "default", running=True)
     member.post(f"{URL}/snapshots", {"name": "s0"})
     with held(member, ["tar"], *EXPORT) as operation:
@@ -365,7 +365,7 @@ def test_ephemeral_container_stopped_during_a_copy_is_deleted_afterwards(member:
     within(unhurried(10), "only the copy is left", lambda: member.get("/1.0/instances") == ["/1.0/instances/c2"])
 
 
-def test_copy_that_waits_for_another_operation_can_be_cancelled(member: Daemon) -> None:
+def test_queued_copy_can_be_cancelled(member: Daemon) -> None:
     create(member, "default", running=False)
     with held(member, ["tar"], *EXPORT) as export:
         copy = begin(member, "POST", "/1.0/instances", COPY)
@@ -394,7 +394,7 @@ INTERRUPTED: dict[str, tuple[Sequence[str], Sequence[str]]] = {
         ["storage volume create default v1 --target m1"],
     ),
 }
-"""By `lxc` command: where it is held, and the commands that prepare it."""
+"""Maps each `lxc` command to the steps at which it pauses and the commands that prepare it."""
 
 
 @pytest.mark.parametrize("line", INTERRUPTED)
@@ -456,7 +456,7 @@ def interrupt(member: Daemon, client: subprocess.Popen[str]) -> str:
     seen: list[str] = []
 
     def is_idle() -> bool:
-        """Before `lxc` has installed its handler, the signal would just kill it. Go does not show that in /proc."""
+        """Return whether `lxc` is idle, and so has installed its SIGINT handler. /proc does not show that for Go."""
         seen.append("".join(thread.read_text() for thread in Path(f"/proc/{client.pid}/task").glob("*/status")))
         return seen[-10:] == [seen[-1]] * 10 and "\nState:\tR" not in seen[-1] and "\nState:\tD" not in seen[-1]
 

@@ -1,4 +1,4 @@
-"""Containers under their AppArmor profiles, on a kernel that has AppArmor (scripts/lab)."""
+"""AppArmor confinement of containers. Requires a kernel with AppArmor (scripts/lab)."""
 
 import subprocess
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ PROFILES = Path("/sys/kernel/security/apparmor/profiles")
 
 
 class Box:
-    """A container."""
+    """A container and its AppArmor profile."""
 
     def __init__(self, server: Daemon, name: str) -> None:
         self.api = server
@@ -33,7 +33,7 @@ class Box:
         self.api.put(f"{self.url}/state", {"action": action} | fields)
 
     def configure(self, **config: str) -> None:
-        """Changes keys, given with `_` for their dots."""
+        """Set configuration keys, written with `_` for each dot."""
         self.api.patch(self.url, {"config": {key.replace("_", "."): value for key, value in config.items()}})
 
     def config(self) -> dict[str, str]:
@@ -46,7 +46,7 @@ class Box:
         return pid
 
     def run(self, line: str) -> int:
-        """The exit status of a shell line inside."""
+        """Run a shell command in the container and return its exit status."""
         done = self.api.post(f"{self.url}/exec", {"command": ["sh", "-c", line]})
         status: int = done["metadata"]["return"]
         return status
@@ -57,7 +57,7 @@ class Box:
 
 @pytest.fixture
 def box(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) -> Iterator[Box]:
-    """A running container; the test's parameter is its configuration."""
+    """A running container, configured by the test's parameter."""
     name = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
     source = {"type": "image", "fingerprint": fingerprint}
     server.post("/1.0/containers", {"name": name, "source": source, "config": getattr(request, "param", {})})
@@ -70,7 +70,7 @@ def box(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) -> Ite
     assert not made.file.exists() and not list(made.file.parents[1].glob(f"cache/*/lxd-{name}"))
 
 
-def test_a_container_is_confined_while_it_runs(box: Box) -> None:
+def test_profile_is_loaded_only_while_container_runs(box: Box) -> None:
     label = Path(f"/proc/{box.init}/attr/current").read_text()
     assert label.startswith(f"{box.names.profile}//&:{box.names.namespace}:unconfined")
     assert box.is_loaded()
@@ -83,7 +83,7 @@ CONFIGURATIONS = [{}, {"security.privileged": "true"}, {"security.privileged": "
 
 
 @pytest.mark.parametrize("box", CONFIGURATIONS, indirect=True)
-def test_processes_do_what_concerns_the_container_alone(box: Box) -> None:
+def test_profile_allows_container_local_operations(box: Box) -> None:
     assert box.run("sleep 60 & cat /proc/$!/environ >/dev/null && kill $!") == 0
     assert box.run("hostname other") == 0
     assert (
@@ -94,16 +94,17 @@ def test_processes_do_what_concerns_the_container_alone(box: Box) -> None:
 
 
 @pytest.mark.parametrize("box", CONFIGURATIONS[1:], indirect=True)
-def test_files_of_the_hosts_kernel_are_not_written(box: Box) -> None:
+def test_profile_denies_writes_to_host_kernel_files(box: Box) -> None:
     mounts = "mkdir -p /tmp/proc /tmp/sys && mount -t proc proc /tmp/proc && mount -t sysfs sysfs /tmp/sys"
-    assert box.run(f"{mounts} && exec 3>>/tmp/proc/sys/net/ipv4/ip_forward") == 0  # Else read-only mounts protect it.
+    # Use fresh mounts: the default ones are read-only.
+    assert box.run(f"{mounts} && exec 3>>/tmp/proc/sys/net/ipv4/ip_forward") == 0
     for file in ("proc/sys/vm/swappiness", "proc/sys/kernel/printk", "sys/kernel/mm/ksm/run", "proc/sysrq-trigger"):
         assert box.run(f"test -e /tmp/{file}") == 0
         assert box.run(f"exec 3>>/tmp/{file}") != 0, file
 
 
 @pytest.mark.parametrize("box", CONFIGURATIONS[1:], indirect=True)
-def test_nesting_says_whether_trees_of_the_kernel_are_mounted_elsewhere(box: Box) -> None:
+def test_nesting_controls_proc_and_sysfs_mounts(box: Box) -> None:
     nested = box.config().get("security.nesting") == "true"
     for line in ("mount -t proc proc /tmp/m", "mount -o bind /proc /tmp/m", "mount -t sysfs sysfs /tmp/m"):
         assert (box.run(f"mkdir -p /tmp/m && {line} && umount /tmp/m") == 0) == nested, line
@@ -111,12 +112,12 @@ def test_nesting_says_whether_trees_of_the_kernel_are_mounted_elsewhere(box: Box
     assert (box.run("mount -t proc proc /tmp/m && umount /tmp/m") == 0) != nested
 
 
-def test_raw_lines_are_in_force_at_once_and_refused_as_a_whole(box: Box) -> None:
+def test_raw_apparmor_applies_live_and_is_validated_atomically(box: Box) -> None:
     assert box.run("cat /etc/passwd") == 0
     box.configure(raw_apparmor="deny /etc/passwd r,")
     assert box.run("cat /etc/passwd") != 0
     for state in ("running", "stopped"):
-        with pytest.raises(ApiError, match="(?s)The AppArmor profile is refused: .*syntax error"):
+        with pytest.raises(ApiError, match="(?s)Invalid AppArmor profile: .*syntax error"):
             box.configure(raw_apparmor="no rule at all", user_a=state)
         assert box.config()["raw.apparmor"] == "deny /etc/passwd r,"
         assert "user.a" not in box.config()
@@ -129,10 +130,10 @@ def test_raw_lines_are_in_force_at_once_and_refused_as_a_whole(box: Box) -> None
     assert box.run("cat /etc/passwd") == 0
 
 
-def test_lines_of_a_profile_that_do_not_parse_are_told_for_containers_that_run_or_not(box: Box) -> None:
+def test_invalid_raw_apparmor_in_profile_is_reported(box: Box) -> None:
     before = box.api.get("/1.0/profiles/default")
     name = box.url.rpartition("/")[2]
-    words = f"(?s)profile change still saved.:\n - {name}: The AppArmor profile is refused: .*syntax error"
+    words = f"(?s)profile change still saved.:\n - {name}: Invalid AppArmor profile: .*syntax error"
     try:
         for _ in ("running", "stopped"):
             with pytest.raises(ApiError, match=words):
@@ -143,7 +144,7 @@ def test_lines_of_a_profile_that_do_not_parse_are_told_for_containers_that_run_o
         box.api.put("/1.0/profiles/default", before)
 
 
-def test_a_container_loads_policy_of_its_own(box: Box) -> None:
+def test_container_can_load_its_own_policy(box: Box) -> None:
     policy = subprocess.run(
         ["apparmor_parser", "--stdout", "--skip-kernel-load", "--skip-cache"],
         input=b"profile inner { file, }",
@@ -157,7 +158,7 @@ def test_a_container_loads_policy_of_its_own(box: Box) -> None:
 
 
 @pytest.mark.parametrize("box", [{"boot.autostart": "false"}], indirect=True)
-def test_what_ended_without_a_daemon_is_unloaded_by_the_next(box: Box, server: Daemon) -> None:
+def test_profile_of_exited_container_is_unloaded_at_restart(box: Box, server: Daemon) -> None:
     init = box.init
     server.kill()
     subprocess.run(["kill", "-9", str(init)], check=True)
@@ -168,7 +169,7 @@ def test_what_ended_without_a_daemon_is_unloaded_by_the_next(box: Box, server: D
 
 
 @pytest.mark.parametrize("box", [{"security.nesting": "true"}], indirect=True)
-def test_a_container_creates_user_namespaces(box: Box) -> None:
+def test_nesting_allows_user_namespaces(box: Box) -> None:
     """AppArmor 4 denies them unless the profile names an older ABI."""
     assert box.run("unshare -U true") == 0
 
@@ -184,7 +185,7 @@ profile unpriv_bwrap flags=(attach_disconnected) { file, signal, unix, deny capa
 """
 
 
-def test_sandboxed_tools_keep_their_capabilities_under_ubuntus_bwrap_profile(tmp_path: Path) -> None:
+def test_sandbox_keeps_capabilities_under_ubuntu_bwrap_profile(tmp_path: Path) -> None:
     """That profile denies all capabilities to the children of bwrap, so tar could not unpack an image."""
     was_loaded = "bwrap (enforce)" in PROFILES.read_text().splitlines()
     profile = _BWRAP_PROFILE.read_bytes() if _BWRAP_PROFILE.exists() else b"abi <abi/3.0>," + _LIKE_BWRAP_PROFILE

@@ -1,7 +1,4 @@
-"""Network cards whose interfaces containers get whole: virtual functions, and InfiniBand.
-
-/sys shows here what it shows of real cards, and veth pairs stand for their interfaces. A real one is lent in
-`tests/drivers/test_devices_cards.py`."""
+"""SR-IOV and InfiniBand passthrough, with a fake sysfs and veth pairs in place of real hardware."""
 
 import os
 from collections.abc import Iterator
@@ -17,17 +14,17 @@ from tests.harness.namespaces import run
 ETHERNET = {"type": "nic", "nictype": "sriov", "parent": "card0", "name": "eth1"}
 INFINIBAND = {"type": "infiniband", "nictype": "physical", "parent": "ib0"}
 NODES = {"uverbs0": 192, "umad0": 0, "issm0": 64, "umad1": 1, "issm1": 65, "uverbs7": 199, "umad7": 7, "issm7": 71}
-"""Minor numbers of /dev/infiniband by name; the major one is 231."""
+"""Minor numbers of the nodes in /dev/infiniband. The major number is 231."""
 
 
 class Sys:
-    """What /sys/class/net is to show."""
+    """Builder of a fake /sys/class/net."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
 
     def add(self, device: str, interface: str, port: int = 0) -> None:
-        """An interface of some hardware."""
+        """Add a network interface to a PCI device."""
         folder = self.root / ".pci" / device / "net" / interface
         folder.mkdir(parents=True)
         (folder / "dev_port").write_text(f"{port}\n")
@@ -35,7 +32,7 @@ class Sys:
         (self.root / interface).symlink_to(f".pci/{device}/net/{interface}")
 
     def split(self, device: str, *functions: str) -> None:
-        """Virtual functions of a card."""
+        """Add virtual functions to a PCI device."""
         folder = self.root / ".pci" / device
         for key in ("sriov_totalvfs", "sriov_numvfs"):
             (folder / key).write_text(f"{len(functions)}\n")
@@ -43,7 +40,7 @@ class Sys:
             (folder / f"virtfn{number}").symlink_to(f"../{function}")
 
     def program(self, device: str, verbs: str, **ports: int) -> None:
-        """What programs use InfiniBand by: nodes of the hardware, and of each port."""
+        """Add an InfiniBand device's verbs node and its per-port MAD nodes."""
         folder = self.root / ".pci" / device
         (folder / "infiniband").mkdir()
         (folder / "infiniband_verbs" / verbs).mkdir(parents=True)
@@ -54,7 +51,7 @@ class Sys:
 
 @pytest.fixture(scope="module")
 def cards(directory: Path) -> Path:
-    """An Ethernet card with two functions, and one of Mellanox with two ports and one function."""
+    """A fake sysfs: an Ethernet card with two VFs and an InfiniBand card with two ports and one VF."""
     made = Sys(directory / "net")
     made.add("0000:01:00.0", "card0")
     made.add("0000:01:10.0", "card0v0")
@@ -71,7 +68,7 @@ def cards(directory: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def server(directory: Path, cards: Path) -> Iterator[Daemon]:
-    """A server with these cards."""
+    """A server that sees the fake sysfs."""
     made = Cluster(directory / "s", 1, PREFIX + "s", "10.96.0")
     folder = Path("/dev/infiniband")
     folder.mkdir()
@@ -94,7 +91,7 @@ def server(directory: Path, cards: Path) -> Iterator[Daemon]:
 
 
 class Box:
-    """A running container. It is privileged: the kernel gives others no /sys where something hides a part of it."""
+    """A running container. It is privileged because others cannot mount a sysfs that is partly overmounted."""
 
     def __init__(self, server: Daemon, fingerprint: str, name: str, **devices: dict[str, str]) -> None:
         self.server, self.name, self.url = server, name, f"/1.0/containers/{name}"
@@ -115,13 +112,13 @@ class Box:
 
 
 def links(server: Daemon) -> dict[str, str]:
-    """The MAC address of each interface of the host, by name."""
+    """Map each host interface to its MAC address."""
     lines = run(*host_of(server).enter, "ip", "-br", "link").splitlines()
     return {line.split()[0].partition("@")[0]: line.split()[2] for line in lines}
 
 
 @pytest.mark.extension("network_sriov")
-def test_each_container_gets_a_function_that_comes_back_as_it_was(server: Daemon, fingerprint: str) -> None:
+def test_sriov_function_is_allocated_and_restored(server: Daemon, fingerprint: str) -> None:
     before = links(server)
     one = Box(server, fingerprint, "one", eth1=ETHERNET | {"hwaddr": "00:16:3e:00:00:01"})
     other = Box(server, fingerprint, "other")
@@ -139,14 +136,14 @@ def test_each_container_gets_a_function_that_comes_back_as_it_was(server: Daemon
     assert before.keys() - links(server).keys() == {"card0v0"}
     server.lxc("stop", "--force", "one")
     assert links(server) == before
-    with pytest.raises(ApiError, match="card0 takes no vlan 5 for virtual function 0"):  # It is none.
+    with pytest.raises(ApiError, match="set vlan 5 on virtual function 0 of card0"):  # It is only a veth.
         other.plug(eth1=ETHERNET | {"vlan": "5"})
     assert links(server) == before
     server.lxc("delete", "--force", "one", "other")
 
 
 @pytest.mark.extension("infiniband")
-def test_infiniband_comes_with_the_nodes_of_its_port(server: Daemon, fingerprint: str) -> None:
+def test_infiniband_device_includes_nodes_of_its_port(server: Daemon, fingerprint: str) -> None:
     before = links(server)
     box = Box(server, fingerprint, "fast", ib=INFINIBAND)
     for restarted in (False, True):

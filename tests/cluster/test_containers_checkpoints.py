@@ -1,4 +1,4 @@
-"""The state of containers' processes, kept and brought back by CRIU."""
+"""Stateful stop, start and snapshots with CRIU."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,7 +17,7 @@ cannot = pytest.mark.skipif(CAN or not checkpoint.is_installed(), reason="CRIU i
 
 @pytest.fixture(params=["unprivileged", "privileged"])
 def counter(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) -> Iterator[Counter]:
-    """A container that counts."""
+    """A running container with the counter workload."""
     name = request.node.name.removeprefix("test_").translate(str.maketrans("_[", "--", "]"))[:60].rstrip("-")
     config = {"security.privileged": "true"} if request.param == "privileged" else {}
     source = {"type": "image", "fingerprint": fingerprint}
@@ -32,7 +32,7 @@ def counter(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) ->
 
 @can
 @pytest.mark.lab
-def test_processes_go_on_where_a_stop_has_stored_them(counter: Counter) -> None:
+def test_stateful_start_resumes_processes(counter: Counter) -> None:
     counter.change("stop", stateful=True)
     assert counter.shown() == ("Stopped", True)
     reached = counter.count()
@@ -43,7 +43,7 @@ def test_processes_go_on_where_a_stop_has_stored_them(counter: Counter) -> None:
     assert not counter.state.exists()
     assert counter.run("ip link show eth0") == 0
     reached = counter.count()
-    counter.change("stop", stateful=True)  # Again: what was restored once is stored like any other.
+    counter.change("stop", stateful=True)  # A restored container can be checkpointed again.
     counter.change("start", stateful=True)
     counter.goes_on_from(reached)
     counter.change("stop", force=True)
@@ -55,7 +55,7 @@ def test_processes_go_on_where_a_stop_has_stored_them(counter: Counter) -> None:
 @pytest.mark.lab
 @pytest.mark.parametrize("counter", ["unprivileged"], indirect=True)
 @pytest.mark.cgroup("memory", "pids")
-def test_processes_come_back_to_the_limits_of_today(counter: Counter) -> None:
+def test_stateful_start_applies_current_limits(counter: Counter) -> None:
     name = counter.url.rpartition("/")[2]
     counter.api.patch(counter.url, {"config": {"limits.memory": "300MB", "limits.processes": "90", "limits.cpu": "0"}})
     counter.change("stop", stateful=True)
@@ -80,7 +80,7 @@ def test_a_restored_container_has_its_sysctls_and_can_reboot(counter: Counter) -
 
 @can
 @pytest.mark.lab
-def test_processes_go_on_where_a_snapshot_was_made(counter: Counter) -> None:
+def test_stateful_snapshot_restore_resumes_processes(counter: Counter) -> None:
     counter.api.ask("POST", f"{counter.url}/snapshots", {"name": "s", "stateful": True}, timeout=300)
     assert counter.api.get(f"{counter.url}/snapshots/s")["stateful"] is True
     assert not counter.state.exists()
@@ -100,7 +100,7 @@ def test_processes_go_on_where_a_snapshot_was_made(counter: Counter) -> None:
 @can
 @pytest.mark.lab
 @pytest.mark.parametrize("counter", ["unprivileged"], indirect=True)
-def test_a_start_without_the_state_forgets_it(counter: Counter) -> None:
+def test_stateless_start_discards_checkpoint(counter: Counter) -> None:
     counter.goes_on_from(20)
     counter.change("stop", stateful=True)
     reached = counter.count()
@@ -113,10 +113,10 @@ def test_a_start_without_the_state_forgets_it(counter: Counter) -> None:
 @can
 @pytest.mark.lab
 @pytest.mark.parametrize("counter", ["unprivileged"], indirect=True)
-def test_processes_that_cannot_come_back_leave_no_control_groups(counter: Counter) -> None:
+def test_failed_restore_leaks_no_cgroups(counter: Counter) -> None:
     counter.change("stop", stateful=True)
-    counter.api.ask("DELETE", f"{counter.url}/files?path=/root/all")  # They have it open.
-    with pytest.raises(ApiError, match="cannot be started"):
+    counter.api.ask("DELETE", f"{counter.url}/files?path=/root/all")  # The checkpointed processes have this file open.
+    with pytest.raises(ApiError, match="Failed to start container"):
         counter.change("start", stateful=True)
     groups = f"lxd-node.*.{counter.url.rpartition('/')[2]}.*"
     assert not [found for mount in detect().mounts() for found in mount.glob(groups)]
@@ -125,8 +125,8 @@ def test_processes_that_cannot_come_back_leave_no_control_groups(counter: Counte
 @can
 @pytest.mark.lab
 @pytest.mark.parametrize("counter", ["unprivileged"], indirect=True)
-def test_a_daemon_that_dies_while_processes_come_back_leaves_no_way_to_their_files(counter: Counter) -> None:
-    """The host mounts them for that moment, beside what goes with a container's name."""
+def test_crash_during_restore_does_not_block_rename(counter: Counter) -> None:
+    """The rootfs is mounted on the host during a restore, at a path that contains the container's name."""
     server, name = counter.api, counter.url.rpartition("/")[2]
     counter.change("stop", stateful=True)
     assert server.process is not None
@@ -142,7 +142,7 @@ def test_a_daemon_that_dies_while_processes_come_back_leaves_no_way_to_their_fil
 
 
 @cannot
-def test_what_cannot_be_stored_goes_on(counter: Counter) -> None:
+def test_container_keeps_running_after_failed_checkpoint(counter: Counter) -> None:
     asked: list[Callable[[], object]] = [
         lambda: counter.change("stop", stateful=True),
         lambda: counter.api.post(f"{counter.url}/snapshots", {"name": "s", "stateful": True}),
@@ -158,8 +158,8 @@ def test_what_cannot_be_stored_goes_on(counter: Counter) -> None:
 
 @can
 @pytest.mark.lab
-def test_what_a_container_has_mounted_itself_comes_back(counter: Counter) -> None:
-    """Such as the host's /dev/null over a file, which CRIU cannot mount from another place inside."""
+def test_mounts_made_inside_container_are_restored(counter: Counter) -> None:
+    """Includes the host's /dev/null bound over a file, which CRIU cannot restore from a path in the container."""
     own = "touch /hidden && mkdir /part /kept && mount --bind /dev/null /hidden && mount --bind /root /part"
     assert counter.run(f"{own} && mount -t tmpfs none /kept && echo 1 > /kept/file") == 0
     counter.change("stop", stateful=True)

@@ -1,4 +1,4 @@
-"""Commands in containers through the real client and through bare requests."""
+"""Running commands in containers, with `lxc exec` and with raw API requests."""
 
 import json
 import os
@@ -25,7 +25,7 @@ from tests.harness.namespaces import run
 
 @pytest.fixture(scope="module")
 def container(server: Daemon, image: bytes) -> Iterator[str]:
-    """A container that runs."""
+    """A running container."""
     done = server.ask("POST", "/1.0/images", image)
     source = {"type": "image", "fingerprint": done["metadata"]["fingerprint"]}
     server.post("/1.0/containers", {"name": "c1", "source": source, "config": {"environment.COLOUR": "blue"}})
@@ -45,7 +45,7 @@ def container(server: Daemon, image: bytes) -> Iterator[str]:
     ids=["0", "42", "126", "127"],
 )
 @pytest.mark.parametrize("terminal", ["-t", "-T"])
-def test_the_client_exits_as_the_command_did_and_says_why_none_ran(
+def test_exec_returns_exit_status_and_reports_start_errors(
     server: Daemon, container: str, terminal: str, command: tuple[str, ...], status: int, words: list[bytes]
 ) -> None:
     done = server.lxc("exec", terminal, container, "--", *command, check=False)
@@ -53,27 +53,27 @@ def test_the_client_exits_as_the_command_did_and_says_why_none_ran(
     assert [line for line in done.stderr.splitlines() if line.startswith(b"Error")] == words
 
 
-def test_input_output_and_errors_go_their_own_ways(server: Daemon, container: str) -> None:
+def test_exec_keeps_stdin_stdout_and_stderr_separate(server: Daemon, container: str) -> None:
     big = os.urandom(3 << 20)
     done = server.lxc("exec", "-T", container, "--", "sh", "-c", "cat; echo done >&2", stdin=big)
     assert done.stdout == big and done.stderr == b"done\n"
 
 
-def test_a_background_process_does_not_hold_the_client(server: Daemon, container: str) -> None:
+def test_background_process_does_not_block_client(server: Daemon, container: str) -> None:
     started = time.monotonic()
     done = server.lxc("exec", "-T", container, "--", "sh", "-c", "echo now; sleep 30 &")
     assert done.stdout == b"now\n"
     assert time.monotonic() - started < 10
 
 
-def test_the_environment_is_the_containers_the_requests_and_defaults(server: Daemon, container: str) -> None:
+def test_exec_environment_merges_config_request_and_defaults(server: Daemon, container: str) -> None:
     done = server.lxc("exec", "-T", container, "--env", "SHAPE=round", "--", "sh", "-c", "env; pwd")
     lines = done.stdout.decode().splitlines()
     assert {"COLOUR=blue", "SHAPE=round", "HOME=/root", "USER=root", "LANG=C.UTF-8"} <= set(lines)
     assert lines[-1] == "/root"
 
 
-def test_a_new_container_shows_nothing_of_an_old_one_of_its_name(server: Daemon, container: str) -> None:
+def test_new_container_hides_logs_of_deleted_namesake(server: Daemon, container: str) -> None:
     image = server.get("/1.0/images")[0].rpartition("/")[2]
     wanted = {"name": "again", "source": {"type": "image", "fingerprint": image}}
     server.post("/1.0/containers", wanted)
@@ -89,7 +89,7 @@ def test_a_new_container_shows_nothing_of_an_old_one_of_its_name(server: Daemon,
 
 
 @pytest.mark.extension("container_exec_signal_handling")
-def test_signals_to_the_client_reach_the_command(server: Daemon, container: str) -> None:
+def test_client_signals_are_forwarded_to_command(server: Daemon, container: str) -> None:
     script = "trap 'echo told; exit 7' TERM; echo ready; while :; do sleep 0.05; done"
     process = subprocess.Popen(
         [*_enter(server), "lxc", "exec", "-T", container, "--", "sh", "-c", script],
@@ -105,7 +105,7 @@ def test_signals_to_the_client_reach_the_command(server: Daemon, container: str)
         assert process.wait(10) == 7
 
 
-def test_ctrl_c_in_a_terminal_ends_with_130(server: Daemon, container: str) -> None:
+def test_ctrl_c_in_terminal_exits_with_130(server: Daemon, container: str) -> None:
     ours, theirs = pty.openpty()
     process = subprocess.Popen(
         [*_enter(server), "lxc", "exec", "-t", container, "--", "sh", "-c", "tty; sleep 60"],
@@ -125,7 +125,7 @@ def test_ctrl_c_in_a_terminal_ends_with_130(server: Daemon, container: str) -> N
 
 
 @pytest.mark.parametrize("terminal", ["-t", "-T"])
-def test_a_client_that_dies_takes_its_command_along(server: Daemon, container: str, terminal: str) -> None:
+def test_command_is_killed_when_client_dies(server: Daemon, container: str, terminal: str) -> None:
     command = [*_enter(server), "lxc", "exec", terminal, container, "--", "sh", "-c", "echo ready; exec sleep 4711"]
     process = subprocess.Popen(
         command, env=server.environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True
@@ -143,7 +143,7 @@ def _enter(server: Daemon) -> list[str]:
 
 
 @pytest.mark.extension("container_exec_recording")
-def test_output_can_be_recorded_and_is_deleted_by_its_url(server: Daemon, container: str) -> None:
+def test_recorded_output_can_be_read_and_deleted(server: Daemon, container: str) -> None:
     body = {"command": ["sh", "-c", "echo out; echo err >&2; exit 3"], "record-output": True}
     done = server.post(f"/1.0/containers/{container}/exec", body)
     assert done["metadata"]["return"] == 3
@@ -161,7 +161,7 @@ def test_output_can_be_recorded_and_is_deleted_by_its_url(server: Daemon, contai
         server.delete(f"/1.0/containers/{container}/logs/console.log")
 
 
-def test_a_command_needs_a_container_that_runs(server: Daemon, container: str) -> None:
+def test_exec_requires_running_container(server: Daemon, container: str) -> None:
     server.post("/1.0/containers", {"name": "idle", "source": {"type": "none"}})
     with pytest.raises(ApiError, match=r"^Container is not running\.$"):
         server.post("/1.0/containers/idle/exec", {"command": ["true"]})
@@ -170,7 +170,7 @@ def test_a_command_needs_a_container_that_runs(server: Daemon, container: str) -
         server.post("/1.0/containers/nobody/exec", {"command": ["true"]})
 
 
-def test_eight_at_once_all_end_well(server: Daemon, container: str) -> None:
+def test_concurrent_execs_return_their_own_status(server: Daemon, container: str) -> None:
     urls = []
     for number in range(8):
         body = {"command": ["sh", "-c", f"sleep 0.1; exit {number}"]}
@@ -190,9 +190,7 @@ NONSENSE = [
 
 
 @pytest.mark.parametrize("interactive", [False, True])
-def test_what_makes_no_sense_on_the_control_socket_is_ignored(
-    server: Daemon, container: str, interactive: bool
-) -> None:
+def test_invalid_control_messages_are_ignored(server: Daemon, container: str, interactive: bool) -> None:
     script = "trap 'echo told; exit 7' TERM; echo ready; while :; do sleep 0.05; done"
     command = Begun(server, container, script, interactive=interactive, width=70000, height=24)
 
@@ -203,7 +201,7 @@ def test_what_makes_no_sense_on_the_control_socket_is_ignored(
             await sockets["control"].send_message(text)
         with trio.fail_after(20):
             assert (await output.get_message()).split() == [b"told"]
-            with pytest.raises(ConnectionClosed):  # A command that its client leaves is killed.
+            with pytest.raises(ConnectionClosed):  # Disconnecting early would kill the command.
                 while True:
                     await output.get_message()
 
@@ -212,7 +210,7 @@ def test_what_makes_no_sense_on_the_control_socket_is_ignored(
 
 
 class Begun:
-    """A script that waits for its websockets."""
+    """An exec operation that waits for its websockets."""
 
     def __init__(
         self, server: Daemon, container: str, script: str, ask: Callable[..., Any] | None = None, **fields: object
@@ -225,7 +223,7 @@ class Begun:
         self.url = f"/1.0/operations/{made['id']}"
 
     def connect(self, names: Iterable[str], talk: Callable[[dict[str, WebSocketConnection]], Awaitable[None]]) -> None:
-        """Connects some of them, and breaks their connections after the talk."""
+        """Connect the named websockets, run `talk` and then drop the connections."""
 
         async def run() -> None:
             async with AsyncExitStack() as streams, trio.open_nursery() as nursery:
@@ -240,20 +238,18 @@ class Begun:
         trio.run(run)
 
     def end(self) -> int:
-        """Its exit status."""
+        """Wait for the command and return its exit status."""
         status: int = self._server.get(f"{self.url}/wait?timeout=20")["metadata"]["return"]
         return status
 
 
 def as_client(server: Daemon, keys: Path, path: str, body: object) -> Any:
-    """The answer to a request of a client that has the keys in a directory."""
+    """Send a POST request with the client certificate in `keys` and return the response."""
     shown = ("--cert", str(keys / "client.crt"), "--key", str(keys / "client.key"), "-d", json.dumps(body))
     return json.loads(run(*host_of(server).enter, "curl", "-sk", *shown, f"https://{server.address}{path}"))
 
 
-def test_whoever_has_the_secrets_of_a_command_loses_it_with_the_trust_in_who_began_it(
-    server: Daemon, container: str, tmp_path: Path
-) -> None:
+def test_removing_certificate_revokes_its_operation_secrets(server: Daemon, container: str, tmp_path: Path) -> None:
     pair = make()
     save(tmp_path, "client", pair)
     server.post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
@@ -281,7 +277,7 @@ def test_whoever_has_the_secrets_of_a_command_loses_it_with_the_trust_in_who_beg
 @pytest.mark.parametrize(
     ("names", "goodbye", "status"),
     [
-        (("0", "1", "2", "control"), ("control",), 5),  # Who says goodbye leaves the command to itself.
+        (("0", "1", "2", "control"), ("control",), 5),  # A clean close leaves the command running.
         (("0", "1", "2", "control"), ("0", "1", "2", "control"), 5),
         (("0", "1", "2", "control"), (), 137),
         (("0", "1", "2"), ("0", "1", "2"), 5),
@@ -289,7 +285,7 @@ def test_whoever_has_the_secrets_of_a_command_loses_it_with_the_trust_in_who_beg
         (("0", "1", "2"), ("2",), 5),
     ],
 )
-def test_a_command_ends_with_a_client_that_died_only(
+def test_command_survives_clean_close_but_not_dropped_connection(
     server: Daemon, container: str, names: tuple[str, ...], goodbye: tuple[str, ...], status: int
 ) -> None:
     command = Begun(server, container, "echo ready; sleep 1; exit 5")
@@ -308,7 +304,7 @@ def test_a_command_ends_with_a_client_that_died_only(
 @pytest.mark.slow
 @pytest.mark.parametrize("names", [("0",), ("0", "control")])
 @pytest.mark.parametrize("says_goodbye", [True, False])
-def test_a_command_ends_when_nobody_is_left_at_its_terminal(
+def test_interactive_command_is_killed_when_terminal_disconnects(
     server: Daemon, container: str, names: tuple[str, ...], says_goodbye: bool
 ) -> None:
     command = Begun(server, container, "echo ready; sleep 60", interactive=True)
@@ -324,12 +320,12 @@ def test_a_command_ends_when_nobody_is_left_at_its_terminal(
 
 @pytest.mark.slow
 @pytest.mark.cgroup("pids")
-def test_commands_leave_no_descriptor_behind(server: Daemon, container: str) -> None:
+def test_exec_leaks_no_file_descriptors(server: Daemon, container: str) -> None:
     assert server.process is not None
     folder = Path(f"/proc/{_daemon_pid(server)}/fd")
     server.lxc("exec", "-T", container, "--", "true")
 
-    def held() -> int:  # Files of the log are opened when they are first written.
+    def held() -> int:  # Skip Raft log files, which are opened on first write.
         return sum(not one.readlink().is_relative_to(server.directory) for one in folder.iterdir())
 
     before = within(5, "its descriptors", held)
@@ -337,9 +333,9 @@ def test_commands_leave_no_descriptor_behind(server: Daemon, container: str) -> 
         server.lxc("exec", "-T", container, "--", "sh", "-c", "echo x; exit 1", check=False)
         server.lxc("exec", "-t", container, "--", "true")
     server.patch(f"/1.0/containers/{container}", {"config": {"limits.processes": "1"}})
-    for terminal in ("-t", "-T"):  # They cannot even begin.
+    for terminal in ("-t", "-T"):  # These commands fail to start.
         refused = server.lxc("exec", terminal, container, "--", "true", check=False)
-        assert refused.returncode == 1 and b"as many processes as limits.processes allows (1)" in refused.stderr
+        assert refused.returncode == 1 and b"has reached limits.processes (1)" in refused.stderr
     server.patch(f"/1.0/containers/{container}", {"config": {"limits.processes": ""}})
     within(5, "closed descriptors", lambda: held() <= before)
 

@@ -1,4 +1,4 @@
-"""The console of a container with the real client, through a member that does not hold the container."""
+"""`lxc console`, through a member that does not host the container."""
 
 import os
 import pty
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def container(cluster: Cluster, image: bytes) -> Iterator[str]:
-    """A container that runs on the first member."""
+    """A running container on the first member."""
     fingerprint = cluster[1].ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
     source = {"type": "image", "fingerprint": fingerprint}
     cluster[1].post("/1.0/containers?target=m1", {"name": "c1", "source": source})
@@ -28,7 +28,7 @@ def container(cluster: Cluster, image: bytes) -> Iterator[str]:
 
 
 class Client:
-    """`lxc console` on a terminal of its own."""
+    """An `lxc console` process on its own pseudoterminal."""
 
     def __init__(self, member: Daemon, name: str) -> None:
         self._ours, theirs = pty.openpty()
@@ -52,14 +52,14 @@ class Client:
             self.seen += os.read(self._ours, 4096)
 
     def rest(self) -> bytes:
-        """All that the client, which has ended, has written."""
+        """Return all output of the client after it has exited."""
         return self.seen + os.read(self._ours, 65536)
 
     def type(self, data: bytes) -> None:
         os.write(self._ours, data)
 
     def paste(self, data: bytes, patience: float = 1) -> bytes:
-        """Types until the client has taken nothing for some seconds; returns what is left."""
+        """Type until the client accepts no input for `patience` seconds, and return the unsent data."""
         rest = memoryview(data)
         os.set_blocking(self._ours, False)
         while rest and select.select([], [self._ours], [], patience)[1]:  # noqa: TID251 - few files are open
@@ -79,7 +79,7 @@ class Client:
 
 @pytest.fixture
 def attach(cluster: Cluster, container: str) -> Iterator[Callable[[], Client]]:
-    """Attaches clients, which are gone afterwards."""
+    """A factory of attached clients, which are killed afterwards."""
     made: list[Client] = []
 
     def make() -> Client:
@@ -94,18 +94,18 @@ def attach(cluster: Cluster, container: str) -> Iterator[Callable[[], Client]]:
 
 
 def sessions(cluster: Cluster, status: str) -> list[dict[str, object]]:
-    """The console sessions on the first member that are in a state."""
+    """List the console operations with a given status on the first member."""
     operations = cluster[1].get("/1.0/operations?recursion=1").get(status.lower(), [])
     return [one for one in operations if one["description"] == "Showing console"]
 
 
 def run(cluster: Cluster, container: str, script: str) -> str:
-    """What a script in the container writes."""
+    """Run a script in the container and return its output."""
     return cluster[3].lxc("exec", "-T", container, "--", "sh", "-c", script).stdout.decode()
 
 
 @pytest.mark.extension("console")
-def test_what_is_written_and_typed_at_the_console_arrives(
+def test_console_relays_input_output_and_window_size(
     cluster: Cluster, container: str, attach: Callable[[], Client]
 ) -> None:
     client = attach()
@@ -116,18 +116,18 @@ def test_what_is_written_and_typed_at_the_console_arrives(
     assert run(cluster, container, "head -n 1 </dev/console") == "typed words\n"
     client.resize(44, 111)
     within(5, "the other size", lambda: run(cluster, container, "stty size </dev/console") == "44 111\n")
-    for key in (b"\x01", b"q"):  # The client's way out: control-a, q, as two keys.
+    for key in (b"\x01", b"q"):  # The detach sequence: Ctrl-A, then q.
         time.sleep(0.2)
         client.type(key)
     assert client.process.wait(10) == 0
     assert sessions(cluster, "Success") and not sessions(cluster, "Failure")
 
 
-def test_one_client_at_a_time_and_the_next_one_when_it_died(
+def test_console_is_exclusive_until_its_client_dies(
     cluster: Cluster, container: str, attach: Callable[[], Client]
 ) -> None:
     first, second = attach(), attach()
-    second.read_until(b"somebody else has it open")
+    second.read_until(b"in use by another client")
     first.process.kill()
 
     def again() -> bool:
@@ -140,7 +140,7 @@ def test_one_client_at_a_time_and_the_next_one_when_it_died(
 
 
 @pytest.mark.extension("console")
-def test_the_log_is_read_cleared_and_survives_the_stop(cluster: Cluster, container: str) -> None:
+def test_console_log_can_be_read_and_cleared_and_survives_stop(cluster: Cluster, container: str) -> None:
     url = f"/1.0/containers/{container}/console"
     run(cluster, container, "echo first words >/dev/console")
     within(5, "the log", lambda: b"first words" in cluster[2].lxc("console", "--show-log", container).stdout)
@@ -160,9 +160,11 @@ def test_the_log_is_read_cleared_and_survives_the_stop(cluster: Cluster, contain
     cluster[2].put(f"/1.0/containers/{container}/state", {"action": "start"})
 
 
-def test_a_console_ends_with_its_container(cluster: Cluster, container: str, attach: Callable[[], Client]) -> None:
+def test_console_session_ends_when_container_stops(
+    cluster: Cluster, container: str, attach: Callable[[], Client]
+) -> None:
     client = attach()
-    # The client speaks before it asks, and the operation runs before the console is open; then it has a size.
+    # The banner and the operation both precede the open console. The window size shows that it is open.
     within(5, "a session", lambda: run(cluster, container, "stty size </dev/console") == "33 99\n")
     cluster[2].put(f"/1.0/containers/{container}/state", {"action": "stop", "force": True})
     assert client.process.wait(10) == 0, client.rest()

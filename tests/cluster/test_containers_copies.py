@@ -1,4 +1,4 @@
-"""Copies of containers and of their snapshots on one server, in one pool and across two."""
+"""Copying containers and snapshots on one server, within a pool and between pools."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -14,15 +14,14 @@ VOLUMES = "/1.0/storage-pools/default/volumes/container"
 
 @pytest.fixture(scope="module")
 def other_pool(server: Daemon) -> str:
-    """A second pool of directories."""
+    """A second dir pool."""
     server.post("/1.0/storage-pools", {"name": "other", "driver": "dir"})
     return "other"
 
 
 @pytest.fixture
 def name(server: Daemon, request: pytest.FixtureRequest) -> Iterator[str]:
-    """The name of an empty container with snapshots `one` and `two`, whose file `/mark` says `one`, then `two`, and
-    `now` at last; it is gone afterwards, and so is the copy `NAME-copy`."""
+    """An empty container whose `/mark` contains `now`, and `one` and `two` in the snapshots of those names."""
     made = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
     server.post("/1.0/containers", {"name": made, "source": {"type": "none"}, "config": {"user.at": "start"}})
     for moment in ("one", "two", "now"):
@@ -36,22 +35,22 @@ def name(server: Daemon, request: pytest.FixtureRequest) -> Iterator[str]:
 
 
 def copy(server: Daemon, source: str, name: str, container_only: bool = False, **fields: object) -> None:
-    """Asks for a copy."""
+    """Copy a container or a snapshot."""
     asked = {"type": "copy", "source": source, "container_only": container_only}
     server.post("/1.0/containers", {"name": name, "source": asked} | fields)
 
 
 def mark(server: Daemon, name: str) -> str:
-    """What the file of a container says."""
+    """Read the container's marker file."""
     return server.request("GET", f"/1.0/containers/{name}/files?path=/mark")[2].decode()
 
 
 def snapshots(server: Daemon, name: str) -> list[str]:
-    """The names of a container's snapshots, without the container's."""
+    """List the names of a container's snapshots."""
     return [url.rpartition("/")[2] for url in server.get(f"/1.0/containers/{name}/snapshots")]
 
 
-def test_a_copy_brings_its_snapshots(server: Daemon, name: str) -> None:
+def test_copy_includes_snapshots(server: Daemon, name: str) -> None:
     copy(server, name, f"{name}-copy")
     assert mark(server, f"{name}-copy") == "now"
     assert snapshots(server, f"{name}-copy") == ["one", "two"]
@@ -62,7 +61,7 @@ def test_a_copy_brings_its_snapshots(server: Daemon, name: str) -> None:
     assert (mark(server, f"{name}-copy"), mark(server, name)) == ("one", "now")
 
 
-def test_a_copy_has_the_configuration_without_what_is_the_sources_own(server: Daemon, name: str) -> None:
+def test_copy_keeps_config_except_volatile_keys(server: Daemon, name: str) -> None:
     server.patch(f"{VOLUMES}/{name}", {"config": {"user.a": "b"}})
     copy(server, name, f"{name}-copy", config={"user.more": "1"}, description="a copy")
     was, now = (server.get(f"/1.0/containers/{one}") for one in (name, f"{name}-copy"))
@@ -74,13 +73,13 @@ def test_a_copy_has_the_configuration_without_what_is_the_sources_own(server: Da
 
 
 @pytest.mark.extension("container_only_migration")
-def test_a_copy_of_the_container_only_leaves_the_snapshots(server: Daemon, name: str) -> None:
+def test_container_only_copy_omits_snapshots(server: Daemon, name: str) -> None:
     copy(server, name, f"{name}-copy", container_only=True)
     assert mark(server, f"{name}-copy") == "now"
     assert snapshots(server, f"{name}-copy") == []
 
 
-def test_a_snapshot_becomes_a_container(server: Daemon, name: str) -> None:
+def test_snapshot_is_copied_to_new_container(server: Daemon, name: str) -> None:
     server.lxc("copy", f"{name}/one", f"{name}-copy")
     assert mark(server, f"{name}-copy") == "one"
     assert server.get(f"/1.0/containers/{name}-copy")["config"]["user.at"] == "one"
@@ -88,7 +87,7 @@ def test_a_snapshot_becomes_a_container(server: Daemon, name: str) -> None:
 
 
 @pytest.mark.extension("container_local_cross_pool_handling")
-def test_a_copy_crosses_pools_with_its_snapshots(server: Daemon, name: str, other_pool: str) -> None:
+def test_copy_to_another_pool_includes_snapshots(server: Daemon, name: str, other_pool: str) -> None:
     server.lxc("copy", name, f"{name}-copy", "--storage", other_pool)
     assert mark(server, f"{name}-copy") == "now"
     volumes = server.directory / "storage-pools/other"
@@ -104,14 +103,14 @@ def test_a_copy_crosses_pools_with_its_snapshots(server: Daemon, name: str, othe
     server.lxc("delete", f"{name}-again")
 
 
-def test_a_move_to_another_pool_takes_all_along(server: Daemon, name: str, other_pool: str) -> None:
+def test_move_to_another_pool_includes_snapshots(server: Daemon, name: str, other_pool: str) -> None:
     server.lxc("move", name, f"{name}-copy", "--storage", other_pool)
     assert server.request("GET", f"/1.0/containers/{name}")[0] == 404
     assert mark(server, f"{name}-copy") == "now"
     assert snapshots(server, f"{name}-copy") == ["one", "two"]
 
 
-def test_a_copy_of_a_running_container_starts(server: Daemon, image: bytes, name: str) -> None:
+def test_copy_of_running_container_starts(server: Daemon, image: bytes, name: str) -> None:
     done = server.ask("POST", "/1.0/images", image)
     fingerprint = done["metadata"]["fingerprint"]
     server.delete(f"/1.0/containers/{name}")
@@ -126,7 +125,7 @@ def test_a_copy_of_a_running_container_starts(server: Daemon, image: bytes, name
     assert "volatile.apply_template" not in server.get(f"/1.0/containers/{name}-copy")["config"]
 
 
-def test_what_cannot_be_copied_is_refused_with_lxds_words(server: Daemon, name: str) -> None:
+def test_invalid_copy_fails_with_lxd_error_message(server: Daemon, name: str) -> None:
     more: Any
     for source, more, words in [
         ("", {}, "must specify a source container"),

@@ -1,4 +1,4 @@
-"""A daemon that is killed in the middle of its work leaves nothing half done behind."""
+"""Container operations are completed or rolled back after a daemon crash."""
 
 from collections.abc import Iterator
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def slow_image(server: Daemon) -> str:
-    """An image that takes some time to unpack; its fingerprint."""
+    """Fingerprint of an image that is slow to unpack."""
     padded = unified(assemble(find_busybox(), padding=48))
     done = server.ask("POST", "/1.0/images", padded)
     fingerprint: str = done["metadata"]["fingerprint"]
@@ -21,18 +21,18 @@ def slow_image(server: Daemon) -> str:
 
 @pytest.fixture
 def body(server: Daemon, slow_image: str) -> Iterator[dict[str, object]]:
-    """The request that makes a container `c1` of that image; the container is gone afterwards."""
+    """The request body that creates `c1` from the slow image. The container is deleted afterwards."""
     yield {"name": "c1", "source": {"type": "image", "fingerprint": slow_image}}
     server.lxc("delete", "--force", "c1", check=False)
 
 
 def restart(server: Daemon) -> None:
-    """kill -9, and another daemon."""
+    """Kill the daemon with SIGKILL and start it again."""
     server.kill()
     server.start().wait_ready()
 
 
-def test_a_creation_that_was_cut_short_is_undone(server: Daemon, body: dict[str, object]) -> None:
+def test_interrupted_create_is_rolled_back(server: Daemon, body: dict[str, object]) -> None:
     volume = server.directory / "storage-pools/default/containers/c1"
     assert server.request("POST", "/1.0/containers", body)[0] == 202
     within(10, "unpacking", lambda: (volume / "rootfs").exists())
@@ -43,24 +43,24 @@ def test_a_creation_that_was_cut_short_is_undone(server: Daemon, body: dict[str,
     assert server.get("/1.0/containers/c1")["status"] == "Stopped"
 
 
-def test_a_deletion_that_was_cut_short_is_finished(server: Daemon, body: dict[str, object]) -> None:
+def test_interrupted_delete_is_atomic(server: Daemon, body: dict[str, object]) -> None:
     server.post("/1.0/containers", body)
     volume = server.directory / "storage-pools/default/containers/c1"
     assert server.request("DELETE", "/1.0/containers/c1")[0] == 202
     restart(server)
     found = server.request("GET", "/1.0/containers/c1")[0]
-    assert found == 404 or volume.exists()  # Either it never began, or it is whole.
+    assert found == 404 or volume.exists()  # The deletion either completed or never started.
     if found == 200:
         server.delete("/1.0/containers/c1")
     assert not volume.exists()
 
 
-def test_a_failed_creation_leaves_no_trace(server: Daemon, body: dict[str, object]) -> None:
+def test_failed_create_leaves_no_record_and_keeps_foreign_data(server: Daemon, body: dict[str, object]) -> None:
     volume = server.directory / "storage-pools/default/containers/c1"
     volume.parent.mkdir(exist_ok=True)
-    volume.mkdir()  # Foreign data in the way: never removed by us.
+    volume.mkdir()  # Foreign data at the volume's path must not be deleted.
     (volume / "theirs").touch()
-    with pytest.raises(ApiError, match="^Data of an unknown container c1 are in the way: move .*/c1 away$"):
+    with pytest.raises(ApiError, match="^Cannot create container c1: an orphaned volume .* Move .*/c1 away$"):
         server.post("/1.0/containers", body)
     assert server.request("GET", "/1.0/containers/c1")[0] == 404
     assert (volume / "theirs").exists()
@@ -68,7 +68,7 @@ def test_a_failed_creation_leaves_no_trace(server: Daemon, body: dict[str, objec
     volume.rmdir()
 
 
-def test_a_copy_that_was_cut_short_is_undone(server: Daemon, body: dict[str, object]) -> None:
+def test_interrupted_copy_is_rolled_back(server: Daemon, body: dict[str, object]) -> None:
     server.post("/1.0/containers", body)
     server.post("/1.0/containers/c1/snapshots", {"name": "before"})
     pool = server.directory / "storage-pools/default"
@@ -84,7 +84,7 @@ def test_a_copy_that_was_cut_short_is_undone(server: Daemon, body: dict[str, obj
     server.delete("/1.0/containers/c2")
 
 
-def test_a_publication_that_was_cut_short_leaves_no_file(server: Daemon, body: dict[str, object]) -> None:
+def test_interrupted_publish_leaves_no_file(server: Daemon, body: dict[str, object]) -> None:
     server.post("/1.0/containers", body)
     images, known = server.directory / "images", server.get("/1.0/images")
     files = set(images.iterdir())
@@ -94,11 +94,11 @@ def test_a_publication_that_was_cut_short_leaves_no_file(server: Daemon, body: d
     restart(server)
     within(5, "no file of it", lambda: set(images.iterdir()) == files)
     assert server.get("/1.0/images") == known
-    done = server.post("/1.0/images", wanted)  # Nothing of the first try is in the way.
+    done = server.post("/1.0/images", wanted)  # The first attempt does not block a retry.
     server.delete(f"/1.0/images/{done['metadata']['fingerprint']}")
 
 
-def test_a_renamed_snapshot_has_one_name_after_a_crash(server: Daemon, body: dict[str, object]) -> None:
+def test_interrupted_snapshot_rename_leaves_one_name(server: Daemon, body: dict[str, object]) -> None:
     server.post("/1.0/containers", body)
     server.post("/1.0/containers/c1/snapshots", {"name": "one"})
     assert server.request("POST", "/1.0/containers/c1/snapshots/one", {"name": "two"})[0] == 202

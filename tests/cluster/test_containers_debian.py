@@ -1,4 +1,4 @@
-"""A Debian with systemd and postgres: it boots whole, and its database is whole wherever it goes under load."""
+"""A Debian guest with systemd and PostgreSQL stays consistent when it is copied under load."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 @pytest.fixture(scope="module")
 def directory(directory: Path) -> Iterator[Path]:
-    """In memory: a disk has enough to do with the other tests, and this guest is copied many times."""
+    """The state directories, on tmpfs because the guest is copied many times."""
     run("mount", "-t", "tmpfs", "-o", "mode=711", "tmpfs", str(directory))
     yield directory
     run("umount", "-l", str(directory))
@@ -24,7 +24,7 @@ def directory(directory: Path) -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def bank(cluster: Cluster) -> Iterator[Bank]:
-    """A guest on the first member that has booted, and has accounts."""
+    """A booted guest on the first member, with an initialized pgbench database."""
     member = cluster[1]
     member.lxc("image", "import", str(debian()), "--alias", "debian")
     member.lxc("init", "debian", "bank", "--target", "m1")
@@ -36,7 +36,7 @@ def bank(cluster: Cluster) -> Iterator[Bank]:
         member.lxc("delete", "--force", name, check=False)
 
 
-def test_a_snapshot_under_load_is_restored_whole(cluster: Cluster, bank: Bank) -> None:
+def test_snapshot_under_load_restores_consistently(cluster: Cluster, bank: Bank) -> None:
     with bank.busy():
         moved = bank.moved()
         cluster[1].lxc("snapshot", "bank", "then")
@@ -46,7 +46,7 @@ def test_a_snapshot_under_load_is_restored_whole(cluster: Cluster, bank: Bank) -
     bank.check(moved)
 
 
-def test_a_copy_under_load_is_whole_on_another_member(cluster: Cluster, bank: Bank) -> None:
+def test_copy_under_load_is_consistent_on_another_member(cluster: Cluster, bank: Bank) -> None:
     with bank.busy():
         moved = bank.moved()
         cluster[1].lxc("copy", "bank", "branch", "--instance-only", "--stateless", "--target", "m1")
@@ -56,7 +56,7 @@ def test_a_copy_under_load_is_whole_on_another_member(cluster: Cluster, bank: Ba
     branch.check(moved)
 
 
-def test_an_export_under_load_is_imported_whole(cluster: Cluster, bank: Bank, tmp_path: Path) -> None:
+def test_export_under_load_imports_consistently(cluster: Cluster, bank: Bank, tmp_path: Path) -> None:
     with bank.busy():
         moved = bank.moved()
         cluster[1].lxc("export", "bank", f"{tmp_path}/backup", "--instance-only")

@@ -1,4 +1,4 @@
-"""Devices of containers, from their start on and while they run, through a member that does not hold the container."""
+"""Disk and Unix devices at start and by hotplug, through a member that does not host the container."""
 
 import os
 import re
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def shared(cluster: Cluster) -> Iterator[Path]:
-    """A directory of the first member's host, whose files are world readable."""
+    """A world-readable directory on the first member's host."""
     path = cluster[1].directory / "shared dir"
     path.mkdir(mode=0o755)
     (path / "word").write_text("here\n")
@@ -26,7 +26,7 @@ def shared(cluster: Cluster) -> Iterator[Path]:
     subprocess.run(["rm", "-rf", path], check=True)
 
 
-def test_a_directory_is_plugged_changed_and_unplugged(either: Box, shared: Path) -> None:
+def test_directory_is_attached_updated_and_detached(either: Box, shared: Path) -> None:
     disk = {"type": "disk", "source": str(shared), "path": "/mnt/a b"}
     either.plug(data=disk)
     assert either.run("cat", "/mnt/a b/word") == "here\n"
@@ -42,7 +42,7 @@ def test_a_directory_is_plugged_changed_and_unplugged(either: Box, shared: Path)
     assert "/mnt" not in either.run("cat", "/proc/mounts")
 
 
-def test_a_file_is_plugged_over_one_that_is_there(make: Make, shared: Path) -> None:
+def test_file_is_mounted_over_existing_file(make: Make, shared: Path) -> None:
     box = make()
     before = box.run("cat", "/etc/passwd")
     box.plug(one={"type": "disk", "source": str(shared / "word"), "path": "/etc/passwd"})
@@ -51,7 +51,7 @@ def test_a_file_is_plugged_over_one_that_is_there(make: Make, shared: Path) -> N
     assert box.run("cat", "/etc/passwd") == before
 
 
-def test_a_link_of_the_container_never_leads_a_mount_out_of_it(make: Make, shared: Path) -> None:
+def test_container_symlink_cannot_redirect_mount_to_host(make: Make, shared: Path) -> None:
     box = make()
     box.run("ln", "-s", "/../../../../tmp", "/root/out")
     box.plug(one={"type": "disk", "source": str(shared), "path": "/root/out/target-of-dev"})
@@ -63,7 +63,7 @@ _PROXY = {"type": "proxy", "listen": "unix:@keys", "connect": "tcp:127.0.0.1:80"
 _NODE = {"type": "unix-char", "source": "/dev/zero", "path": "/dev/zz"}
 
 
-def test_a_value_that_the_host_cannot_take_is_that_devices_failure_and_changes_nothing(make: Make) -> None:
+def test_invalid_device_value_fails_without_side_effects(make: Make) -> None:
     box = make()
     before = box.api.get(box.url)
     with pytest.raises(ValueError, match="embedded null") as null:  # The text depends on Python's version.
@@ -85,18 +85,18 @@ def test_a_value_that_the_host_cannot_take_is_that_devices_failure_and_changes_n
     within(5, "nothing is kept, and no note is being written", lambda: not list(kept.glob("*.*")))
 
 
-def test_a_device_whose_name_begins_like_anothers_goes_alone(make: Make) -> None:
+def test_detach_spares_device_with_same_name_prefix(make: Make) -> None:
     box = make()
     box.plug(**{"web": _PROXY | {"listen": "unix:@web"}, "web.two": _PROXY | {"listen": "unix:@web2"}})
     files = box.holder.directory / "devices" / box.name
     (other,) = files.glob("proxy.web%2Etwo.pid")
     pid = int(other.read_text().split()[0])
     box.unplug("web")
-    os.kill(pid, 0)  # It forwards on.
+    os.kill(pid, 0)  # The other proxy still runs.
     assert [path.name for path in files.glob("proxy.*")] == [other.name]
 
 
-def test_a_source_that_is_missing_changes_nothing_unless_it_is_optional(make: Make) -> None:
+def test_missing_disk_source_is_rejected_unless_optional(make: Make) -> None:
     box = make()
     disk = {"type": "disk", "source": "/no/such", "path": "/mnt/x"}
     with pytest.raises(ApiError, match=r"^Missing source '/no/such' for disk 'one'$"):
@@ -106,7 +106,7 @@ def test_a_source_that_is_missing_changes_nothing_unless_it_is_optional(make: Ma
     box.restart()
 
 
-def test_a_volume_is_plugged_with_the_containers_owners(either: Box) -> None:
+def test_custom_volume_is_attached_with_container_ownership(either: Box) -> None:
     holder = either.holder
     holder.post("/1.0/storage-pools/default/volumes/custom?target=m1", {"name": "vol"})
     try:
@@ -122,7 +122,7 @@ def test_a_volume_is_plugged_with_the_containers_owners(either: Box) -> None:
         holder.delete("/1.0/storage-pools/default/volumes/custom/vol")
 
 
-def test_a_volume_of_another_member_is_refused_with_the_way_there(make: Make) -> None:
+def test_volume_on_another_member_is_rejected_with_hint(make: Make) -> None:
     box = make()
     volumes = "/1.0/storage-pools/default/volumes/custom"
     box.api.post(f"{volumes}?target=m3", {"name": "far"})
@@ -134,7 +134,7 @@ def test_a_volume_of_another_member_is_refused_with_the_way_there(make: Make) ->
     box.api.delete(f"{volumes}/far?target=m3")
 
 
-def test_mounts_below_a_source_come_along_only_when_asked(make: Make, cluster: Cluster, shared: Path) -> None:
+def test_submounts_are_included_only_if_recursive(make: Make, cluster: Cluster, shared: Path) -> None:
     box = make()
     below = shared / "below"
     below.mkdir()
@@ -156,9 +156,7 @@ def test_mounts_below_a_source_come_along_only_when_asked(make: Make, cluster: C
 
 @pytest.mark.extension("container_mount_propagation")
 @pytest.mark.parametrize("plugged", [True, False], ids=["plugged", "from the start"])
-def test_a_mount_made_on_the_host_is_seen_where_propagation_is_shared(
-    make: Make, cluster: Cluster, shared: Path, plugged: bool
-) -> None:
+def test_host_mount_propagates_to_shared_disk(make: Make, cluster: Cluster, shared: Path, plugged: bool) -> None:
     box = make()
     in_holder = ["nsenter", "--mount", "--target", str(holder_pid(cluster[1])), "--"]
     subprocess.run([*in_holder, "mount", "--bind", shared, shared], check=True)
@@ -180,13 +178,13 @@ def test_a_mount_made_on_the_host_is_seen_where_propagation_is_shared(
 
 
 def holder_pid(member: Daemon) -> int:
-    """The pid of a daemon, whose mount namespace the harness made."""
+    """Return the PID of a member's daemon, for entering its mount namespace."""
     pid: int = member.get("/1.0")["environment"]["server_pid"]
     return pid
 
 
 @pytest.mark.extension("container_mount_propagation")
-def test_a_mount_is_plugged_as_unbindable(make: Make, shared: Path) -> None:
+def test_disk_with_unbindable_propagation(make: Make, shared: Path) -> None:
     box = make()
     box.plug(d={"type": "disk", "source": str(shared), "path": "/mnt/d", "propagation": "unbindable"})
     (line,) = [line for line in box.run("cat", "/proc/self/mountinfo").splitlines() if " /mnt/d " in line]
@@ -194,7 +192,7 @@ def test_a_mount_is_plugged_as_unbindable(make: Make, shared: Path) -> None:
 
 
 @pytest.mark.extension("unix_device_rename")
-def test_a_device_of_the_host_bears_another_name_inside(either: Box) -> None:
+def test_unix_device_can_have_another_path_in_container(either: Box) -> None:
     device = {"type": "unix-char", "source": "/dev/zero", "path": "/dev/zz", "uid": "5", "gid": "6", "mode": "0640"}
     either.plug(zz=device)
     for _ in ("plugged", "from the start"):
@@ -203,12 +201,12 @@ def test_a_device_of_the_host_bears_another_name_inside(either: Box) -> None:
         either.restart()
     either.unplug("zz")
     assert not either.sees("/dev/zz")
-    either.plug(ff={"type": "unix-char", "path": "/dev/ff", "major": "1", "minor": "7"})  # full
+    either.plug(ff={"type": "unix-char", "path": "/dev/ff", "major": "1", "minor": "7"})  # /dev/full
     assert either.fails("sh", "-c", "echo x > /dev/ff") and either.sees("/dev/ff")
     either.unplug("ff")
 
 
-def test_of_two_nodes_with_one_path_the_first_is_there(either: Box) -> None:
+def test_first_of_two_devices_with_same_path_wins(either: Box) -> None:
     first = {"type": "unix-char", "source": "/dev/zero", "path": "/dev/twice"}
     either.plug(t1=first, t2=first | {"source": "/dev/full"})
     shown = ("stat", "-c", "%t:%T", "/dev/twice")
@@ -221,7 +219,7 @@ def test_of_two_nodes_with_one_path_the_first_is_there(either: Box) -> None:
     either.unplug("t1")
 
 
-def test_a_block_device_can_be_opened(either: Box) -> None:
+def test_block_device_can_be_opened(either: Box) -> None:
     either.plug(loop={"type": "unix-block", "path": "/dev/ll", "major": "7", "minor": "0"})
     for _ in ("plugged", "from the start"):
         assert either.run("stat", "-c", "%F %t %T", "/dev/ll").strip() == "block special file 7 0"
@@ -232,7 +230,7 @@ def test_a_block_device_can_be_opened(either: Box) -> None:
 
 
 @pytest.mark.extension("unix_device_rename")
-def test_wrong_device_nodes_are_refused(make: Make) -> None:
+def test_invalid_unix_device_is_rejected(make: Make) -> None:
     box = make()
     for device, words in [
         ({}, 'Unix device entry is missing the required "source" or "path" property.'),
@@ -249,7 +247,7 @@ def test_wrong_device_nodes_are_refused(make: Make) -> None:
 
 
 @pytest.mark.extension("unix_device_hotplug")
-def test_a_device_comes_and_goes_with_the_hosts(make: Make, shared: Path) -> None:
+def test_optional_unix_device_follows_host_node(make: Make, shared: Path) -> None:
     box = make()
     node = shared / "new" / "null"
     device = {"type": "unix-char", "source": str(node), "path": "/dev/late", "required": "false"}
@@ -268,7 +266,7 @@ def test_a_device_comes_and_goes_with_the_hosts(make: Make, shared: Path) -> Non
     assert not box.sees("/dev/late")
 
 
-def test_a_device_that_cannot_come_keeps_no_other_from_coming(make: Make, shared: Path) -> None:
+def test_failed_hotplug_does_not_block_other_devices(make: Make, shared: Path) -> None:
     box, node = make(), shared / "node"
     optional = {"type": "unix-char", "source": str(node), "required": "false"}
     box.plug(bad=optional | {"path": "/dev/a", "mode": "9"})
@@ -280,7 +278,7 @@ def test_a_device_that_cannot_come_keeps_no_other_from_coming(make: Make, shared
     within(10, "it goes", lambda: not other.sees("/dev/b"))
 
 
-def test_hardware_that_is_not_there_is_no_failure_unless_it_is_a_card(make: Make) -> None:
+def test_missing_usb_device_is_tolerated_but_missing_gpu_fails(make: Make) -> None:
     box = make(devices={"stick": {"type": "usb", "vendorid": "ffff", "required": "true"}})
     assert not box.sees("/dev/bus/usb")
     with pytest.raises(ApiError, match="^Failed to detect requested GPU device$"):
@@ -288,7 +286,7 @@ def test_hardware_that_is_not_there_is_no_failure_unless_it_is_a_card(make: Make
     assert "card" not in box.api.get(box.url)["devices"]
 
 
-def test_a_node_that_goes_leaves_what_others_may_do_with_its_numbers(make: Make) -> None:
+def test_detach_keeps_cgroup_rule_needed_by_other_device(make: Make) -> None:
     box = make(config={"security.privileged": "true"})
     kmsg = {"type": "unix-char", "source": "/dev/kmsg"}
     box.plug(zero=_NODE, one=kmsg | {"path": "/dev/one"}, two=kmsg | {"path": "/dev/two"})
@@ -299,7 +297,7 @@ def test_a_node_that_goes_leaves_what_others_may_do_with_its_numbers(make: Make)
     assert box.fails("sh", "-c", "mknod /dev/three c 1 11 && head -c 1 /dev/three")
 
 
-def test_none_hides_a_profiles_device_from_a_running_container(make: Make) -> None:
+def test_none_device_masks_profile_device_live(make: Make) -> None:
     box = make()
     assert "eth0" in box.network()
     box.plug(eth0={"type": "none"})
@@ -309,7 +307,7 @@ def test_none_hides_a_profiles_device_from_a_running_container(make: Make) -> No
 
 
 @pytest.mark.cgroup("io")
-def test_the_rates_of_a_disk_are_limited_from_the_start_and_in_place(make: Make) -> None:
+def test_disk_io_limits_apply_at_start_and_live(make: Make) -> None:
     root = {"type": "disk", "path": "/", "pool": "default"}
     box = make(devices={"root": root | {"limits.read": "10MB", "limits.write": "20iops"}})
 
@@ -329,7 +327,7 @@ def test_the_rates_of_a_disk_are_limited_from_the_start_and_in_place(make: Make)
 
 
 @pytest.mark.cgroup("memory", "pids")
-def test_what_changed_while_no_daemon_was_there_is_in_force_with_the_next(make: Make, cluster: Cluster) -> None:
+def test_profile_change_during_downtime_applies_at_restart(make: Make, cluster: Cluster) -> None:
     first = {"config": {"limits.processes": "80", "limits.memory": "128MiB"}}
     cluster[1].post("/1.0/profiles", {"name": "away"} | first)
     box = make(profiles=["default", "away"])
@@ -347,7 +345,7 @@ def test_what_changed_while_no_daemon_was_there_is_in_force_with_the_next(make: 
     cluster[2].delete("/1.0/profiles/away")
 
 
-def test_plugged_devices_are_known_to_the_next_daemon(make: Make, cluster: Cluster, shared: Path) -> None:
+def test_hotplugged_devices_can_be_detached_after_restart(make: Make, cluster: Cluster, shared: Path) -> None:
     box = make()
     box.plug(
         data={"type": "disk", "source": str(shared), "path": "/mnt/d"},

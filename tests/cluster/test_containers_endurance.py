@@ -1,4 +1,4 @@
-"""Containers under repetition, at once, and with a daemon that is killed in the middle: nothing is left behind."""
+"""Repeated, concurrent and interrupted container operations leak no resources."""
 
 import hashlib
 import os
@@ -23,7 +23,7 @@ def create(server: Daemon, name: str, fingerprint: str, **fields: object) -> Non
 
 
 def traces(server: Daemon, name: str) -> set[str]:
-    """What a container that does not run must not have on this host: processes, groups, mounts, nodes, interfaces."""
+    """Return a container's resources on the host: processes, cgroups, mounts, device nodes and interfaces."""
     found = set()
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
@@ -44,7 +44,7 @@ def traces(server: Daemon, name: str) -> set[str]:
 
 
 def is_clean(server: Daemon, name: str) -> bool:
-    """Whether there are none; AssertionError naming those that there are."""
+    """Assert that a container has no resources on the host. Returns True, for use with `within`."""
     found = traces(server, name)
     assert not found, found
     return True
@@ -52,7 +52,7 @@ def is_clean(server: Daemon, name: str) -> bool:
 
 @pytest.fixture
 def device_box(server: Daemon, fingerprint: str) -> Iterator[str]:
-    """A stopped container with a device of each kind that the host must have something for; gone afterwards."""
+    """A stopped container with one device of each type that needs host resources."""
     (server.directory / "shared").mkdir(exist_ok=True)
     create(
         server,
@@ -73,15 +73,13 @@ def device_box(server: Daemon, fingerprint: str) -> Iterator[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("action", ["start", "stop"])
-def test_a_daemon_killed_within_a_transition_leaves_a_container_whole_or_stopped(
-    server: Daemon, device_box: str, action: str
-) -> None:
+def test_crash_during_start_or_stop_leaves_consistent_state(server: Daemon, device_box: str, action: str) -> None:
     url = f"/1.0/containers/{device_box}"
     for delay in (0.0, 0.005, 0.01, 0.02, 0.04, 0.06, 0.09, 0.13, 0.2, 0.3):
         if action == "stop":
             server.put(f"{url}/state", {"action": "start"})
         assert server.request("PUT", f"{url}/state", {"action": action, "force": True})[0] == 202
-        time.sleep(delay)  # The moment of the kill is what is varied.
+        time.sleep(delay)  # Vary the moment of the crash.
         server.kill()
         server.start().wait_ready()
         status = settled(server, url)
@@ -96,7 +94,7 @@ def test_a_daemon_killed_within_a_transition_leaves_a_container_whole_or_stopped
 
 
 def settled(server: Daemon, url: str) -> str:
-    """The status of a container, once it and the host say the same."""
+    """Wait until the recorded and the actual status of a container agree, and return it."""
 
     def same() -> str | None:
         shown, real = (server.get(path)["status"] for path in (url, f"{url}/state"))
@@ -107,7 +105,7 @@ def settled(server: Daemon, url: str) -> str:
 
 
 @pytest.mark.slow
-def test_thirty_two_containers_start_at_once(server: Daemon, fingerprint: str) -> None:
+def test_many_containers_start_concurrently(server: Daemon, fingerprint: str) -> None:
     names = [f"many-{number}" for number in range(32)]
     try:
         for name in names:
@@ -130,7 +128,7 @@ def test_thirty_two_containers_start_at_once(server: Daemon, fingerprint: str) -
 
 
 @pytest.mark.slow
-def test_a_gibibyte_goes_through_a_command_with_bounded_memory(server: Daemon, fingerprint: str) -> None:
+def test_exec_streams_one_gibibyte_with_bounded_memory(server: Daemon, fingerprint: str) -> None:
     create(server, "pipe", fingerprint)
     server.put("/1.0/containers/pipe/state", {"action": "start"})
     pid, block, count = server.get("/1.0")["environment"]["server_pid"], os.urandom(1 << 20), 1024
@@ -172,12 +170,12 @@ def test_a_gibibyte_goes_through_a_command_with_bounded_memory(server: Daemon, f
 
 
 def resident(pid: int) -> int:
-    """Bytes of memory that a process holds."""
+    """Return the resident set size of a process in bytes."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 @pytest.mark.slow
-def test_fifty_lives_of_a_container_leave_no_descriptor(server: Daemon, fingerprint: str) -> None:
+def test_repeated_container_lifecycle_leaks_no_descriptors(server: Daemon, fingerprint: str) -> None:
     pid = server.get("/1.0")["environment"]["server_pid"]
 
     def descriptors() -> int:
@@ -197,6 +195,6 @@ def test_fifty_lives_of_a_container_leave_no_descriptor(server: Daemon, fingerpr
         live()
     within(5, "closed descriptors", lambda: descriptors() <= before)
     assert traces(server, "lives") == set()
-    assert "not as wanted yet" not in server.output()  # Nobody tries for ever to bring a container right that is gone.
+    assert "reconciliation" not in server.output()  # The reconciler must not keep retrying a deleted container.
     with pytest.raises(ApiError, match="not found$"):
         server.get("/1.0/containers/lives")

@@ -1,4 +1,4 @@
-"""Files of containers through the API and the real client: running, stopped, and of any size."""
+"""The file API and `lxc file` on running and stopped containers."""
 
 import os
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ from tests.harness.daemons import ApiError, Daemon
 
 @pytest.fixture(scope="module", params=["running", "stopped", "privileged"])
 def container(request: pytest.FixtureRequest, server: Daemon, image: bytes) -> Iterator[str]:
-    """A container that runs, one that does not, and one without a user namespace."""
+    """A running, a stopped or a privileged container."""
     images = server.get("/1.0/images")
     if not images:
         server.ask("POST", "/1.0/images", image)
@@ -27,17 +27,17 @@ def container(request: pytest.FixtureRequest, server: Daemon, image: bytes) -> I
 
 
 def put(server: Daemon, container: str, path: str, content: bytes = b"", **headers: str) -> None:
-    """Writes to a path; header names with `_` for `-`."""
+    """Write to a path. Keyword arguments become `X-LXD-*` headers."""
     given = {f"X-LXD-{name}": value for name, value in headers.items()}
     server.ask("POST", f"/1.0/containers/{container}/files?path={path}", content, given)
 
 
 def get(server: Daemon, container: str, path: str) -> tuple[int, dict[str, str], bytes]:
-    """(status, headers, body) of a path."""
+    """Read a path and return the status, headers and body."""
     return server.request("GET", f"/1.0/containers/{container}/files?path={path}")
 
 
-def test_a_file_comes_back_as_it_was_put(server: Daemon, container: str) -> None:
+def test_file_round_trip_keeps_content_owner_and_mode(server: Daemon, container: str) -> None:
     content = os.urandom(5 << 20)
     put(server, container, "/root/big", content, uid="1000", gid="1001", mode="0640")
     status, headers, body = get(server, container, "/root/big")
@@ -48,9 +48,9 @@ def test_a_file_comes_back_as_it_was_put(server: Daemon, container: str) -> None
     assert headers["content-length"] == str(len(content))
 
 
-def test_a_part_of_a_file_can_be_asked_for(server: Daemon, container: str) -> None:
+def test_file_range_request(server: Daemon, container: str) -> None:
     url = f"/1.0/containers/{container}/files?path=/root/parts"
-    for content in (b"0123456789", os.urandom(2 << 20)):  # One that is read at once, and one that is streamed.
+    for content in (b"0123456789", os.urandom(2 << 20)):  # One is read in one piece, the other is streamed.
         put(server, container, "/root/parts", content)
         for asked, first, last in (
             ("2-4", 2, 4),
@@ -63,7 +63,7 @@ def test_a_part_of_a_file_can_be_asked_for(server: Daemon, container: str) -> No
         assert server.request("GET", url, headers={"Range": f"bytes={len(content)}-"})[0] == 416
 
 
-def test_files_that_the_kernel_makes_are_read(server: Daemon, container: str) -> None:
+def test_procfs_file_is_readable_while_running(server: Daemon, container: str) -> None:
     if container == "stopped":
         assert get(server, container, "/proc/version")[0] == 404
     else:
@@ -71,13 +71,13 @@ def test_files_that_the_kernel_makes_are_read(server: Daemon, container: str) ->
 
 
 @pytest.mark.extension("directory_manipulation")
-def test_directories_are_made_pushed_and_listed(server: Daemon, container: str, tmp_path: Path) -> None:
+def test_directories_are_created_pushed_and_listed(server: Daemon, container: str, tmp_path: Path) -> None:
     put(server, container, "/root/folder", type="directory", mode="0711", uid="5")
     status, headers, _ = get(server, container, "/root/folder")
     assert status == 200
     assert (headers["x-lxd-type"], headers["x-lxd-mode"], headers["x-lxd-uid"]) == ("directory", "0711", "5")
     put(server, container, "/root/folder/file")
-    put(server, container, "/", type="directory")  # What is there stays; through a link as well.
+    put(server, container, "/", type="directory")  # An existing directory is left unchanged, also through a symlink.
     put(server, container, "/root/to-folder", b"folder", type="symlink")
     put(server, container, "/root/to-folder", type="directory", uid="6")
     assert get(server, container, "/root/folder")[1]["x-lxd-uid"] == "5"
@@ -94,7 +94,7 @@ def test_directories_are_made_pushed_and_listed(server: Daemon, container: str, 
 
 
 @pytest.mark.extension("file_append")
-def test_a_file_is_appended_to(server: Daemon, container: str) -> None:
+def test_file_append(server: Daemon, container: str) -> None:
     put(server, container, "/root/log", b"one\n", write="append", mode="0600")
     put(server, container, "/root/log", b"two\n", write="append")
     _, headers, body = get(server, container, "/root/log")
@@ -106,7 +106,7 @@ def test_a_file_is_appended_to(server: Daemon, container: str) -> None:
 
 
 @pytest.mark.extension("file_delete")
-def test_files_links_and_empty_directories_are_deleted(server: Daemon, container: str) -> None:
+def test_delete_file_and_empty_directory(server: Daemon, container: str) -> None:
     put(server, container, "/root/gone", type="directory")
     put(server, container, "/root/gone/file")
     server.lxc("file", "delete", f"{container}/root/gone/file")
@@ -119,9 +119,9 @@ def test_files_links_and_empty_directories_are_deleted(server: Daemon, container
 
 
 @pytest.mark.extension("file_symlinks")
-def test_links_are_made_and_pushed(server: Daemon, container: str, tmp_path: Path) -> None:
+def test_symlinks_are_created_and_pushed(server: Daemon, container: str, tmp_path: Path) -> None:
     put(server, container, "/root/link", b"/etc/passwd", type="symlink")
-    put(server, container, "/root/link", b"/elsewhere", type="symlink")  # What exists is left as it is.
+    put(server, container, "/root/link", b"/elsewhere", type="symlink")  # An existing symlink is left unchanged.
     put(server, container, "/root/link", b"through the link")
     assert get(server, container, "/etc/passwd")[2] == b"through the link"
     (tmp_path / "links").mkdir()
@@ -131,14 +131,14 @@ def test_links_are_made_and_pushed(server: Daemon, container: str, tmp_path: Pat
 
 
 @pytest.mark.extension("file_get_symlink")
-def test_a_link_shows_its_target(server: Daemon, container: str, tmp_path: Path) -> None:
+def test_reading_symlink_returns_its_target(server: Daemon, container: str, tmp_path: Path) -> None:
     put(server, container, "/root/shown", b"../etc/hostname", type="symlink")
     status, headers, body = get(server, container, "/root/shown")
     assert (status, headers["x-lxd-type"], body) == (200, "symlink", b"../etc/hostname\n")
     server.lxc("file", "pull", "-q", "-r", f"{container}/root/shown", f"{tmp_path}/pulled")
 
 
-def test_a_full_disk_is_told_with_the_file(server: Daemon, container: str) -> None:
+def test_no_space_error_names_the_file(server: Daemon, container: str) -> None:
     if container == "stopped":
         return  # Its files are on the host's disk.
     script = "mkdir -p /small && mount -t tmpfs -o size=64k none /small"
@@ -148,7 +148,7 @@ def test_a_full_disk_is_told_with_the_file(server: Daemon, container: str) -> No
             put(server, container, "/small/x", bytes(size))
 
 
-def test_what_is_wrong_is_refused(server: Daemon, container: str) -> None:
+def test_invalid_file_requests_are_rejected(server: Daemon, container: str) -> None:
     assert get(server, container, "/no/such")[0] == 404
     assert server.request("GET", f"/1.0/containers/{container}/files")[0] == 400
     headers: Any
@@ -160,7 +160,7 @@ def test_what_is_wrong_is_refused(server: Daemon, container: str) -> None:
         with pytest.raises(ApiError, match=words):
             put(server, container, path, **headers)
     put(server, container, "/root/kept", b"kept")
-    for kind in ("file", "directory", "symlink"):  # Nothing is made or emptied for an owner that nobody can be.
+    for kind in ("file", "directory", "symlink"):  # An unmapped owner must not create or truncate anything.
         for path in ("/root/kept", f"/root/no-{kind}"):
             with pytest.raises(ApiError, match="is outside the container's id map"):
                 put(server, container, path, b"x", type=kind, uid=str(2**32))
@@ -171,21 +171,21 @@ def test_what_is_wrong_is_refused(server: Daemon, container: str) -> None:
 
 
 @pytest.mark.parametrize("container", ["running", "privileged"], indirect=True)
-def test_the_kernel_is_told_nothing(server: Daemon, container: str) -> None:
-    """What is written to it in a container would be obeyed as if the host's root had said it."""
+def test_writes_to_kernel_file_systems_are_rejected(server: Daemon, container: str) -> None:
+    """The kernel would perform such a write with the privileges of host root."""
     put(server, container, "/root/innocent", b"/proc/sys/kernel/hostname", type="symlink")
     before = Path("/proc/sys/kernel/hostname").read_text()
     for path in ("/root/innocent", "/proc/sys/kernel/hostname", "/proc/sys/vm/swappiness"):
-        with pytest.raises(ApiError, match="A file of the kernel's own|Read-only"):
+        with pytest.raises(ApiError, match="Writing to kernel file systems|Read-only"):
             put(server, container, path, b"1")
     for path in ("/proc/folder", "/sys/fs/cgroup/folder"):
-        with pytest.raises(ApiError, match="A file of the kernel's own|Read-only"):
+        with pytest.raises(ApiError, match="Writing to kernel file systems|Read-only"):
             put(server, container, path, type="directory")
     assert Path("/proc/sys/kernel/hostname").read_text() == before
     assert server.lxc("exec", "-T", container, "--", "hostname").stdout.decode().strip() == container
 
 
-def test_no_path_leads_out(server: Daemon, container: str) -> None:
+def test_paths_cannot_escape_container_root(server: Daemon, container: str) -> None:
     put(server, container, "/root/out", b"/proc/1/root", type="symlink")
     put(server, container, "/root/up", b"../../../../../../../../..", type="symlink")
     own = get(server, container, "/etc/hostname")[2]

@@ -1,4 +1,4 @@
-"""What containers learn about themselves through /dev/lxd/sock, and that they learn of nobody else."""
+"""The devlxd API (/dev/lxd/sock) gives a container its own data and no other container's."""
 
 import hashlib
 import json
@@ -19,13 +19,13 @@ ABOUT = {"state": "", "api_version": "1.0", "instance_type": "container", "locat
 
 @pytest.fixture(scope="module")
 def fingerprint(cluster: Cluster, image: bytes) -> str:
-    """The busybox image, which the third member alone has."""
+    """The busybox image, stored only on the third member."""
     found: str = cluster[3].ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
     return found
 
 
 class Guest(Box):
-    """One that is asked what it is told of itself."""
+    """A container with a devlxd client."""
 
     @property
     def pid(self) -> int:
@@ -34,11 +34,11 @@ class Guest(Box):
 
     @property
     def root(self) -> int:
-        """The host's id of the container's root."""
+        """The host UID of container root."""
         return int(Path(f"/proc/{self.pid}/uid_map").read_text().split()[1])
 
     def ask(self, path: str, uid: int = 0) -> tuple[int, bytes]:
-        """Status and body, asked as the container's user `uid`."""
+        """Send a devlxd request as the container user `uid` and return the status and body."""
         return guest.ask(self.pid, path, self.root + uid)
 
     def read(self, path: str) -> Any:
@@ -58,7 +58,7 @@ Make = Callable[..., Guest]
 
 @pytest.fixture
 def make(cluster: Cluster, fingerprint: str) -> Iterator[Make]:
-    """Makes running containers, which are gone afterwards."""
+    """A factory of running containers, which are deleted afterwards."""
     made: list[Guest] = []
 
     def create(**config: str) -> Guest:
@@ -76,7 +76,7 @@ def make(cluster: Cluster, fingerprint: str) -> Iterator[Make]:
 
 
 @pytest.mark.parametrize("privileged", ["false", "true"], ids=["unprivileged", "privileged"])
-def test_a_container_reads_its_own_keys(make: Make, privileged: str) -> None:
+def test_container_reads_its_own_config(make: Make, privileged: str) -> None:
     box = make(user_a="1", user_b="two words", **{"user_meta-data": "extra: yes", "security_privileged": privileged})
     assert box.read("/") == ["/1.0"]
     assert box.read("/1.0") == ABOUT
@@ -91,7 +91,7 @@ def test_a_container_reads_its_own_keys(make: Make, privileged: str) -> None:
 
 
 @pytest.mark.extension("cloud_init")
-def test_a_container_reads_cloud_init_keys_and_devices(make: Make) -> None:
+def test_container_reads_cloud_init_keys_and_devices(make: Make) -> None:
     keys = {f"cloud-init.{name}": f"# {name}\n" for name in ("network-config", "user-data", "vendor-data")}
     box = make(**keys)
     assert box.read("/1.0/config") == [f"/1.0/config/{key}" for key in keys]
@@ -111,11 +111,11 @@ def test_a_container_reads_cloud_init_keys_and_devices(make: Make) -> None:
 
 
 @pytest.mark.extension("restrict_devlxd")
-def test_only_root_asks_and_only_about_its_own_container(make: Make) -> None:
+def test_devlxd_serves_only_root_of_its_own_container(make: Make) -> None:
     one, other = make(user_a="one"), make(user_a="other")
     assert one.ask("/1.0/config/user.a") == (200, b"one") and other.ask("/1.0/config/user.a") == (200, b"other")
     assert one.ask("/1.0", uid=1000) == (401, b"Access denied for non-root user\n")
-    # The host's root is nobody's root, and no path leads from one container to the socket of another one.
+    # Host root is not container root, and a container sees only its own socket.
     assert guest.ask(one.pid, "/1.0", 0)[0] == 401
     assert one.api.lxc("exec", "-T", one.name, "--", "ls", "/dev/lxd").stdout == b"sock\n"
     assert one.api.lxc("exec", "-T", one.name, "--", "rm", "/dev/lxd/sock", check=False).returncode != 0
@@ -132,7 +132,7 @@ def test_only_root_asks_and_only_about_its_own_container(make: Make) -> None:
         (b"GET /1.0/events?" + b"a&" * 1000 + b" HTTP/1.1\r\nUpgrade: websocket", 400),
     ],
 )
-def test_what_is_no_request_is_refused_in_one_line(make: Make, request_line: bytes, status: int) -> None:
+def test_malformed_request_is_rejected_without_traceback(make: Make, request_line: bytes, status: int) -> None:
     box = make()
     before = box.holder.output()
     answer = guest.send(box.pid, box.root, request_line + b"\r\nHost: l\r\n\r\n")
@@ -140,7 +140,7 @@ def test_what_is_no_request_is_refused_in_one_line(make: Make, request_line: byt
     assert "Traceback" not in box.holder.output()[len(before) :]
 
 
-def test_others_cannot_keep_root_out(make: Make) -> None:
+def test_non_root_connections_cannot_lock_out_root(make: Make) -> None:
     box = make(user_a="1")
     with guest.hold(box.pid, box.root + 1000, 100):
         assert box.ask("/1.0/config/user.a") == (200, b"1")
@@ -148,7 +148,7 @@ def test_others_cannot_keep_root_out(make: Make) -> None:
 
 
 @pytest.mark.extension("restrict_devlxd")
-def test_the_socket_comes_and_goes_with_its_key(make: Make) -> None:
+def test_security_devlxd_toggles_socket(make: Make) -> None:
     box = make()
     assert box.has_socket()
     box.configure(security_devlxd="false")
@@ -159,7 +159,7 @@ def test_the_socket_comes_and_goes_with_its_key(make: Make) -> None:
     assert box.read("/1.0") == ABOUT
 
 
-def test_the_socket_answers_again_after_the_daemons_restart(make: Make, cluster: Cluster) -> None:
+def test_devlxd_responds_after_daemon_restart(make: Make, cluster: Cluster) -> None:
     box = make(user_a="1")
     cluster[1].kill()
     cluster[1].start().wait_ready()
@@ -168,7 +168,7 @@ def test_the_socket_answers_again_after_the_daemons_restart(make: Make, cluster:
 
 @pytest.mark.extension("devlxd_events")
 @pytest.mark.parametrize("websocket", [True, False], ids=["websocket", "stream"])
-def test_changes_of_keys_and_devices_are_told(make: Make, websocket: bool) -> None:
+def test_config_and_device_changes_emit_events(make: Make, websocket: bool) -> None:
     box = make(user_a="1")
     listen = partial(guest.listen, box.pid, box.root, websocket=websocket)
     with listen() as events, listen("?type=device") as devices:
@@ -188,7 +188,7 @@ def test_changes_of_keys_and_devices_are_told(make: Make, websocket: bool) -> No
             assert updated["name"] == "eth0" and updated["config"]["limits.ingress"] == "1Mbit"
 
 
-def test_a_change_of_a_profile_is_told(make: Make, cluster: Cluster) -> None:
+def test_profile_change_emits_event(make: Make, cluster: Cluster) -> None:
     box = make()
     shown = cluster[3].get("/1.0/profiles/default")
     body = {key: shown[key] for key in ("config", "devices", "description")}
@@ -201,7 +201,7 @@ def test_a_change_of_a_profile_is_told(make: Make, cluster: Cluster) -> None:
 
 
 @pytest.mark.extension("devlxd_images")
-def test_public_images_can_be_exported_where_it_is_allowed(make: Make, cluster: Cluster, fingerprint: str) -> None:
+def test_public_image_export_requires_devlxd_images(make: Make, cluster: Cluster, fingerprint: str) -> None:
     box = make()
     path = f"/1.0/images/{fingerprint}/export"
     assert box.ask(path) == (403, b"not authorized\n")

@@ -1,4 +1,4 @@
-"""USB devices, graphics cards and VLANs of a host in containers, where a kernel has such (scripts/lab)."""
+"""USB, GPU and VLAN devices. Requires a kernel that supports them (scripts/lab)."""
 
 import os
 import re
@@ -15,7 +15,7 @@ CARDS = sorted(Path("/sys/bus/pci/devices").glob("*/drm/card*"))
 
 
 def has_module(name: str) -> bool:
-    """Whether the kernel can load a module."""
+    """Return whether a kernel module can be loaded."""
     try:
         return subprocess.run(["modprobe", "--dry-run", name], capture_output=True).returncode == 0
     except FileNotFoundError:
@@ -30,7 +30,7 @@ VENDOR, PRODUCT = "1a2b", "3c4d"
 
 
 class Box:
-    """A container."""
+    """A container under test."""
 
     def __init__(self, server: Daemon, name: str) -> None:
         self.api = server
@@ -40,18 +40,18 @@ class Box:
         self.api.put(f"{self.url}/state", {"action": action, "force": True})
 
     def plug(self, **devices: dict[str, str]) -> None:
-        """Adds devices, or changes them; those of type none are gone."""
+        """Add or update devices. Type `none` removes a device."""
         self.api.patch(self.url, {"devices": devices})
 
     def says(self, line: str) -> str:
-        """What a shell line inside writes."""
+        """Run a shell command in the container and return its output."""
         done = self.api.post(f"{self.url}/exec", {"command": ["sh", "-c", line], "record-output": True})
         return self.api.request("GET", done["metadata"]["output"]["1"])[2].decode().strip()
 
 
 @pytest.fixture(params=["unprivileged", "privileged"])
 def box(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) -> Iterator[Box]:
-    """A running container of each kind."""
+    """A running container, once unprivileged and once privileged."""
     config = {"security.privileged": str(request.param == "privileged").lower()}
     source = {"type": "image", "fingerprint": fingerprint}
     server.post("/1.0/containers", {"name": f"hw-{request.param}", "source": source, "config": config})
@@ -64,7 +64,7 @@ def box(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) -> Ite
 
 
 class Plug:
-    """A USB device: the kernel's serial gadget on the kernel's own bus."""
+    """A virtual USB device: the serial gadget on the dummy_hcd bus."""
 
     def push_in(self) -> None:
         modprobe("g_serial", f"idVendor=0x{VENDOR}", f"idProduct=0x{PRODUCT}")
@@ -79,7 +79,7 @@ def modprobe(*words: str) -> None:
 
 @pytest.fixture
 def plug() -> Iterator[Plug]:
-    """A device that is not plugged yet."""
+    """A USB device that is not yet connected."""
     modprobe("dummy_hcd")
     made = Plug()
     yield made
@@ -89,7 +89,7 @@ def plug() -> Iterator[Plug]:
 
 @usb
 @pytest.mark.extension("usb_devices")
-def test_a_usb_device_comes_and_goes_with_the_hosts(box: Box, plug: Plug) -> None:
+def test_usb_device_follows_host_hotplug(box: Box, plug: Plug) -> None:
     box.plug(
         one={"type": "usb", "vendorid": VENDOR, "uid": "5", "mode": "0640"}, other={"type": "usb", "vendorid": "ffff"}
     )
@@ -100,7 +100,7 @@ def test_a_usb_device_comes_and_goes_with_the_hosts(box: Box, plug: Plug) -> Non
     assert box.says(f"stat -c '%u %g %a %t' {node}") == "5 0 640 bd"
     assert VENDOR[2:] + " " + VENDOR[:2] in box.says(
         f"head -c 18 {node} | od -A n -t x1"
-    )  # Its descriptor, by libusb's way.
+    )  # Read the device descriptor as libusb does.
     box.change("restart")
     assert box.says("find /dev/bus -type c") == node
     plug.pull_out()
@@ -110,14 +110,14 @@ def test_a_usb_device_comes_and_goes_with_the_hosts(box: Box, plug: Plug) -> Non
     box.plug(one={"type": "usb", "vendorid": VENDOR, "productid": "0000"})
     assert box.says("find /dev/bus -type c") == ""
     box.plug(one={"type": "usb", "vendorid": VENDOR, "productid": PRODUCT})
-    assert box.says("stat -c %a $(find /dev/bus -type c)") == "664"  # The host's.
+    assert box.says("stat -c %a $(find /dev/bus -type c)") == "664"  # The mode of the host's node.
     box.plug(one={"type": "none"})
     assert box.says("find /dev/bus -type c") == ""
 
 
 @pytest.fixture
 def dummy(server: Daemon) -> Iterator[Callable[..., str]]:
-    """Runs `ip` where the server's interfaces are, one of which is `dummy0`."""
+    """Create `dummy0` in the server's namespace and yield a function that runs `ip` there."""
     assert server.host is not None
     enter = ["nsenter", f"--net=/run/netns/{server.host.namespace}", "ip"]
 
@@ -133,7 +133,7 @@ def dummy(server: Daemon) -> Iterator[Callable[..., str]]:
 @vlan
 @pytest.mark.extension("network_vlan")
 @pytest.mark.extension("network_vlan_physical")
-def test_a_nic_is_on_a_vlan_of_its_parent(box: Box, dummy: Callable[..., str]) -> None:
+def test_nic_uses_vlan_of_its_parent(box: Box, dummy: Callable[..., str]) -> None:
     nic = {"type": "nic", "parent": "dummy0"}
     dummy("link", "add", "link", "dummy0", "name", "seven", "type", "vlan", "id", "7")
     box.plug(
@@ -159,7 +159,7 @@ def test_a_nic_is_on_a_vlan_of_its_parent(box: Box, dummy: Callable[..., str]) -
 
 
 @vlan
-def test_a_vlan_goes_when_its_container_has_ended_without_a_daemon(box: Box, dummy: Callable[..., str]) -> None:
+def test_vlan_of_exited_container_is_deleted_at_restart(box: Box, dummy: Callable[..., str]) -> None:
     box.api.patch(box.url, {"config": {"boot.autostart": "false"}})
     box.plug(top={"type": "nic", "nictype": "macvlan", "parent": "dummy0", "vlan": "5", "name": "top0"})
     assert "dummy0.5@dummy0" in dummy("link", "show")
@@ -172,7 +172,7 @@ def test_a_vlan_goes_when_its_container_has_ended_without_a_daemon(box: Box, dum
 
 @gpu
 @pytest.mark.extension("gpu_devices")
-def test_a_graphics_card_is_chosen_by_its_ids_and_address(box: Box) -> None:
+def test_gpu_is_selected_by_ids_or_pci_address(box: Box) -> None:
     card = CARDS[0]
     address, vendor = card.parents[1].name, (card.parents[1] / "vendor").read_text().strip().removeprefix("0x")
     assert box.says("ls /dev/dri") == ""

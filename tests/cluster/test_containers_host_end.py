@@ -1,4 +1,4 @@
-"""The end and the start of a host: how its containers stop, in which order and for how long, and how they come back."""
+"""Order, timeouts and delays of containers at host shutdown and autostart."""
 
 import os
 import signal
@@ -18,7 +18,7 @@ _KEYS = {"priority": "autostart.priority", "delay": "autostart.delay", "stop_pri
 
 @pytest.fixture
 def containers(server: Daemon, image: bytes) -> Iterator[Any]:
-    """Makes containers of the busybox image that run; they are gone afterwards, and so is the image."""
+    """A factory of running containers. They and their image are deleted afterwards."""
     fingerprint = server.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
     made: list[str] = []
 
@@ -38,17 +38,17 @@ def containers(server: Daemon, image: bytes) -> Iterator[Any]:
 
 
 def hang(server: Daemon, name: str) -> None:
-    """Lets the container's init ignore that it should end."""
+    """Suspend the container's init so that it ignores a shutdown request."""
     os.kill(server.get(f"/1.0/containers/{name}/state")["pid"], signal.SIGSTOP)
 
 
 def stopped_at(server: Daemon, name: str) -> float:
-    """When a container had stopped, by what its stop hook wrote."""
+    """Return the time at which the container's stop hook ran."""
     return (server.directory / "devices" / name / "stopped").stat().st_mtime
 
 
 def end(server: Daemon, how: str) -> float:
-    """Ends the daemon in a way that stops containers first; how long it took."""
+    """Shut down the daemon with its containers and return the duration."""
     began = time.monotonic()
     if how == "PWR":
         server.signal(signal.SIGPWR)
@@ -61,7 +61,7 @@ def end(server: Daemon, how: str) -> float:
 
 @pytest.mark.extension("container_host_shutdown_timeout")
 @pytest.mark.parametrize(("how", "patience"), [("PWR", 1), ("command", 0)])
-def test_a_container_that_hangs_is_killed_when_its_time_is_over(
+def test_hung_container_is_killed_after_shutdown_timeout(
     server: Daemon, containers: Any, how: str, patience: int
 ) -> None:
     containers("hangs", host_shutdown_timeout=str(patience))
@@ -72,7 +72,7 @@ def test_a_container_that_hangs_is_killed_when_its_time_is_over(
 
 
 @pytest.mark.extension("container_stop_priority")
-def test_a_higher_priority_stops_before_a_lower_one_and_equals_stop_together(server: Daemon, containers: Any) -> None:
+def test_containers_stop_by_priority_and_equal_ones_in_parallel(server: Daemon, containers: Any) -> None:
     containers("first-a", stop_priority="5", host_shutdown_timeout="1")
     containers("first-b", stop_priority="5", host_shutdown_timeout="1")
     containers("last")
@@ -84,7 +84,7 @@ def test_a_higher_priority_stops_before_a_lower_one_and_equals_stop_together(ser
     assert max(times["first-a"], times["first-b"]) <= times["last"]
 
 
-def test_containers_come_back_in_order_with_their_delays(server: Daemon, containers: Any) -> None:
+def test_autostart_follows_priority_and_delay(server: Daemon, containers: Any) -> None:
     containers("b-late", autostart="true")
     containers("a-late", autostart="true")
     containers("early", autostart="true", priority="10", delay="1")
@@ -105,11 +105,11 @@ def test_containers_come_back_in_order_with_their_delays(server: Daemon, contain
     assert status(server, "never") == status(server, "stopped") == status(server, "frozen") == "Stopped"
 
 
-def test_no_container_starts_with_the_daemon_while_the_host_ends(server: Daemon, containers: Any) -> None:
+def test_shutdown_cancels_pending_autostarts(server: Daemon, containers: Any) -> None:
     containers("first", autostart="true", priority="1", delay="3", host_shutdown_timeout="5")
     containers("second", autostart="true")
     end(server, "PWR")
-    server.start().wait_ready_without_quorum()  # It is ready only when all have started.
+    server.start().wait_ready_without_quorum()  # Full readiness would wait for all autostarts.
     within(10, "the first one runs", lambda: status(server, "first") == "Running")
     hang(server, "first")
     end(server, "PWR")
@@ -118,7 +118,7 @@ def test_no_container_starts_with_the_daemon_while_the_host_ends(server: Daemon,
     assert datetime.fromisoformat(server.get("/1.0/containers/second")["last_used_at"]).timestamp() > ended
 
 
-def test_a_container_that_is_starting_ends_with_the_host(server: Daemon, containers: Any) -> None:
+def test_shutdown_stops_starting_container(server: Daemon, containers: Any) -> None:
     containers("slow", host_shutdown_timeout="1")
     server.put("/1.0/containers/slow/state", {"action": "stop", "force": True})
     server.patch("/1.0/containers/slow", {"config": {"raw.lxc": "lxc.hook.pre-start = /bin/sh -c 'sleep 1'"}})
@@ -130,7 +130,7 @@ def test_a_container_that_is_starting_ends_with_the_host(server: Daemon, contain
     assert status(server.start().wait_ready(), "slow") == "Running"
 
 
-def test_a_container_that_cannot_start_holds_nothing_up(server: Daemon, containers: Any) -> None:
+def test_failed_autostart_does_not_block_others(server: Daemon, containers: Any) -> None:
     containers("broken", autostart="true", priority="1")
     containers("whole", autostart="true")
     end(server, "PWR")
@@ -142,12 +142,12 @@ def test_a_container_that_cannot_start_holds_nothing_up(server: Daemon, containe
 
 
 def status(server: Daemon, name: str) -> str:
-    """How a container is."""
+    """Return a container's status."""
     found: str = server.get(f"/1.0/containers/{name}")["status"]
     return found
 
 
 def seconds(text: str) -> float:
-    """Seconds of the day of a time such as 2026-01-02T03:04:05.678Z."""
+    """Return the seconds since midnight of a timestamp such as 2026-01-02T03:04:05.678Z."""
     hours, minutes, rest = text.rstrip("Z").partition("T")[2].split(":")
     return int(hours) * 3600 + int(minutes) * 60 + float(rest)

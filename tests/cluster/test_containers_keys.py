@@ -1,4 +1,4 @@
-"""Keys of containers that act at a start, seen from inside, through a member that does not hold the container."""
+"""Effects of container configuration keys, through a member that does not host the container."""
 
 import os
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 
 class Box:
-    """A container on the first member that is asked through the second one."""
+    """A container on the first member, managed through the second."""
 
     def __init__(self, cluster: Cluster, fingerprint: str, name: str) -> None:
         self.api: Daemon = cluster[2]
@@ -24,7 +24,7 @@ class Box:
         self.url = f"/1.0/containers/{name}"
 
     def create(self, *, start: bool = True, **fields: Any) -> "Box":
-        """Makes it, and starts it unless told otherwise."""
+        """Create the container and, by default, start it."""
         body = {"name": self.name, "source": {"type": "image", "fingerprint": self._fingerprint}}
         self.api.post("/1.0/containers?target=m1", body | fields)
         if start:
@@ -42,17 +42,17 @@ class Box:
         return found
 
     def run(self, *command: str) -> str:
-        """What a command writes."""
+        """Run a command and return its output."""
         return self.api.lxc("exec", "-T", self.name, "--", *command).stdout.decode()
 
     def status(self, *command: str) -> int:
-        """The exit status of a command."""
+        """Run a command and return its exit status."""
         return self.api.lxc("exec", "-T", self.name, "--", *command, check=False).returncode
 
 
 @pytest.fixture
 def boxes(cluster: Cluster, cluster_fingerprint: str) -> Iterator[Any]:
-    """Makes containers, which are gone afterwards."""
+    """A factory of containers, which are deleted afterwards."""
     made: list[Box] = []
 
     def make(**fields: Any) -> Box:
@@ -66,14 +66,14 @@ def boxes(cluster: Cluster, cluster_fingerprint: str) -> Iterator[Any]:
 
 
 @pytest.mark.extension("kernel_limits")
-def test_a_kernel_limit_is_in_force_for_all_processes(boxes: Any) -> None:
+def test_kernel_limit_applies_to_all_processes(boxes: Any) -> None:
     box = boxes(config={"limits.kernel.nofile": "3000:3100"})
     for pid in ("1", "self"):
         limits = box.run("cat", f"/proc/{pid}/limits").splitlines()
         assert next(line for line in limits if line.startswith("Max open files")).split()[3:5] == ["3000", "3100"]
 
 
-def test_a_command_has_the_environment_of_now_and_init_that_of_its_start(boxes: Any) -> None:
+def test_environment_change_affects_exec_but_not_init(boxes: Any) -> None:
     box = boxes(config={"environment.GONE": "start", "environment.KEPT": "start"})
     kept = {key: value for key, value in box.config().items() if key != "environment.GONE"}
     shown = box.api.get(box.url)
@@ -85,7 +85,7 @@ def test_a_command_has_the_environment_of_now_and_init_that_of_its_start(boxes: 
 
 
 @pytest.mark.extension("container_syscall_filtering")
-def test_system_calls_are_filtered(boxes: Any) -> None:
+def test_syscalls_are_filtered(boxes: Any) -> None:
     box = boxes(config={"security.syscalls.blacklist": "mkdir errno 1\nmkdirat errno 1"})
     assert box.status("mkdir", "/root/d") != 0
     assert "Seccomp:\t2" in box.run("cat", "/proc/1/status")
@@ -93,7 +93,7 @@ def test_system_calls_are_filtered(boxes: Any) -> None:
     box.api.patch(box.url, {"config": {"security.syscalls.blacklist": ""}})
     box.start()
     assert box.status("mkdir", "/root/d") == 0
-    assert "Seccomp:\t2" in box.run("cat", "/proc/1/status")  # The default list is in force on its own.
+    assert "Seccomp:\t2" in box.run("cat", "/proc/1/status")  # The default blacklist still applies.
     box.stop()
     box.api.patch(box.url, {"config": {"security.syscalls.blacklist_default": "false"}})
     box.start()
@@ -101,7 +101,7 @@ def test_system_calls_are_filtered(boxes: Any) -> None:
 
 
 @pytest.mark.extension("container_protection_delete")
-def test_a_protected_container_stays_until_the_key_is_off(boxes: Any) -> None:
+def test_delete_protection_holds_until_unset(boxes: Any) -> None:
     box = boxes(start=False, config={"security.protection.delete": "true"})
     with pytest.raises(ApiError, match=r"^Container is protected$"):
         box.api.delete(box.url)
@@ -111,7 +111,7 @@ def test_a_protected_container_stays_until_the_key_is_off(boxes: Any) -> None:
 
 
 @pytest.mark.extension("id_map")
-def test_isolated_containers_share_no_id(boxes: Any) -> None:
+def test_isolated_idmaps_do_not_overlap(boxes: Any) -> None:
     one = boxes(config={"security.idmap.isolated": "true"})
     other = boxes(config={"security.idmap.isolated": "true", "security.idmap.size": "131072"})
     maps = [box.run("cat", "/proc/self/uid_map").split() for box in (one, other)]
@@ -123,8 +123,8 @@ def test_isolated_containers_share_no_id(boxes: Any) -> None:
 
 
 @pytest.mark.extension("id_map")
-def test_a_raw_map_hands_one_id_of_the_host_in(boxes: Any) -> None:
-    # An id that /etc/subuid grants to root (tests/conftest.py): newuidmap refuses all others, as it does to LXD.
+def test_raw_idmap_maps_host_id(boxes: Any) -> None:
+    # Use an ID that /etc/subuid grants to root, because newuidmap rejects all others.
     box = boxes(config={"security.idmap.isolated": "true", "raw.idmap": "both 9000000 1000"})
     assert ["1000", "9000000", "1"] in [line.split() for line in box.run("cat", "/proc/self/uid_map").splitlines()]
     assert box.status("sh", "-c", "echo x >/root/f && chown 1000:1000 /root/f") == 0
@@ -140,14 +140,14 @@ def test_a_raw_map_hands_one_id_of_the_host_in(boxes: Any) -> None:
 
 
 @pytest.mark.extension("id_map_base")
-def test_the_base_of_an_isolated_map_can_be_set(boxes: Any) -> None:
+def test_isolated_idmap_base_can_be_set(boxes: Any) -> None:
     box = boxes(config={"security.idmap.isolated": "true", "security.idmap.base": "500000"})
     assert box.run("cat", "/proc/self/uid_map").split() == ["0", "500000", "65536"]
     assert box.config()["volatile.idmap.base"] == "500000"
 
 
 @pytest.mark.extension("id_map_base")
-def test_no_map_is_drawn_over_one_whose_base_was_set(boxes: Any) -> None:
+def test_allocated_idmap_avoids_explicit_base(boxes: Any) -> None:
     isolated = {"security.idmap.isolated": "true"}
     found = [boxes(start=False, config=isolated)]
     first = int(found[0].config()["volatile.idmap.base"])
@@ -157,7 +157,7 @@ def test_no_map_is_drawn_over_one_whose_base_was_set(boxes: Any) -> None:
     assert all(other - one >= 65536 for one, other in pairwise(bases)), bases
 
 
-def test_what_a_client_says_about_the_owners_of_new_files_does_not_count(boxes: Any) -> None:
+def test_client_supplied_last_state_idmap_is_ignored(boxes: Any) -> None:
     shifted = '[{"Isuid":true,"Isgid":true,"Hostid":5,"Nsid":0,"Maprange":10}]'
     for told in ("nonsense", shifted):
         box = boxes(config={"volatile.last_state.idmap": told})
@@ -165,7 +165,7 @@ def test_what_a_client_says_about_the_owners_of_new_files_does_not_count(boxes: 
 
 
 @pytest.mark.extension("id_map")
-def test_an_update_that_is_taken_back_leaves_the_ids_where_they_were(boxes: Any) -> None:
+def test_rolled_back_update_keeps_idmap_reserved(boxes: Any) -> None:
     isolated = {"security.idmap.isolated": "true"}
     one = boxes(config=isolated)
     before = one.config()
@@ -177,7 +177,7 @@ def test_an_update_that_is_taken_back_leaves_the_ids_where_they_were(boxes: Any)
     assert other.config()["volatile.idmap.base"] != before["volatile.idmap.base"]
 
 
-def test_a_profile_that_its_containers_cannot_take_is_kept_and_names_each_of_them(boxes: Any, cluster: Cluster) -> None:
+def test_invalid_profile_change_is_saved_and_lists_failed_containers(boxes: Any, cluster: Cluster) -> None:
     cluster[1].post("/1.0/profiles", {"name": "wrong"})
     try:
         box = boxes(profiles=["default", "wrong"], config={"security.syscalls.blacklist": "mkdir"})
@@ -220,7 +220,7 @@ LIMITS = {
 
 @pytest.mark.parametrize("enforce", ["hard", "soft"])
 @pytest.mark.cgroup("cpu", "cpuset", "memory", "pids")
-def test_limits_are_the_same_at_once_as_from_a_start_and_go_with_their_keys(boxes: Any, enforce: str) -> None:
+def test_live_limits_match_limits_at_start_and_can_be_unset(boxes: Any, enforce: str) -> None:
     box = boxes()
 
     def read() -> dict[str, str]:
@@ -238,20 +238,18 @@ def test_limits_are_the_same_at_once_as_from_a_start_and_go_with_their_keys(boxe
     assert read() == before
 
 
-def test_a_limit_below_what_is_in_use_is_refused_with_the_reason(boxes: Any) -> None:
+def test_memory_limit_below_usage_is_rejected(boxes: Any) -> None:
     if detect().version("memory") != 1:
         pytest.skip("version 2 takes any limit, and ends processes")
     box = boxes()
     box.run("sh", "-c", "mount -t tmpfs none /mnt && dd if=/dev/zero of=/mnt/file bs=1M count=40")
-    words = (
-        r"Failed to set memory.limit_in_bytes to \d+: more is in use. Set a higher limit, or stop the container before"
-    )
+    words = r"Failed to set memory.limit_in_bytes to \d+: current usage is higher. Set a higher limit or stop"
     with pytest.raises(ApiError, match=words):
         box.api.patch(box.url, {"config": {"limits.memory": "20MB"}})
 
 
 @pytest.mark.cgroup("cpuset")
-def test_processors_are_shared_out_anew_when_containers_come_and_go(boxes: Any) -> None:
+def test_cpus_are_rebalanced_when_containers_change(boxes: Any) -> None:
     if len(os.sched_getaffinity(0)) < 2:
         pytest.skip("one processor is not shared out")
     first, second = boxes(config={"limits.cpu": "1"}), boxes(config={"limits.cpu": "1"})
@@ -271,7 +269,7 @@ def test_processors_are_shared_out_anew_when_containers_come_and_go(boxes: Any) 
     assert cpus(first) not in ("0", "1")
 
 
-def test_a_map_that_a_profile_changes_is_that_of_the_next_start(boxes: Any, cluster: Cluster) -> None:
+def test_idmap_change_in_profile_applies_at_next_start(boxes: Any, cluster: Cluster) -> None:
     cluster[1].post("/1.0/profiles", {"name": "mapped"})
     try:
         box = boxes(profiles=["default", "mapped"])
@@ -298,14 +296,14 @@ def test_a_map_that_a_profile_changes_is_that_of_the_next_start(boxes: Any, clus
         ("t2.micro", {"limits.cpu": "1", "limits.memory": "1024MB"}),
     ],
 )
-def test_an_instance_type_sets_limits(boxes: Any, asked: str, limits: dict[str, str]) -> None:
+def test_instance_type_sets_limits(boxes: Any, asked: str, limits: dict[str, str]) -> None:
     config = boxes(start=False, instance_type=asked, config={"user.a": "b"}).config()
     assert {key: value for key, value in config.items() if key.startswith("limits.")} == limits
 
 
 @pytest.mark.extension("resource_limits")
 @pytest.mark.cgroup("cpuset")
-def test_given_limits_win_over_those_of_an_instance_type_which_are_in_force(boxes: Any) -> None:
+def test_explicit_limits_override_instance_type(boxes: Any) -> None:
     box = boxes(instance_type="c1-m0.1", config={"limits.processes": "40", "limits.memory": "90MB"})
     assert box.config()["limits.memory"] == "90MB"
     assert box.run("nproc").strip() == "1"

@@ -1,4 +1,4 @@
-"""Containers of one server from creation to deletion, through the API and the real client."""
+"""The container lifecycle on a standalone server, through the API and `lxc`."""
 
 import signal
 import subprocess
@@ -17,7 +17,7 @@ from tests.harness.groups import groups_of, limits_of
 
 @pytest.fixture(scope="module")
 def fingerprint(server: Daemon, image: bytes) -> str:
-    """The busybox image on the server, named `bb`."""
+    """Fingerprint of the busybox image, which has the alias `bb`."""
     done = server.ask("POST", "/1.0/images", image)
     found: str = done["metadata"]["fingerprint"]
     server.post("/1.0/images/aliases", {"name": "bb", "target": found})
@@ -26,14 +26,14 @@ def fingerprint(server: Daemon, image: bytes) -> str:
 
 @pytest.fixture
 def name(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) -> Iterator[str]:
-    """The name of a container that the test makes; it is gone afterwards."""
+    """A container name derived from the test's name. The container is deleted afterwards."""
     made = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
     yield made
     server.lxc("delete", "--force", made, check=False)
 
 
 def create(server: Daemon, name: str, **fields: Any) -> dict[str, Any]:
-    """Makes a container of the image `bb` and returns it."""
+    """Create a container from the image `bb` and return its API representation."""
     source = {"type": "image", "alias": "bb"}
     server.post("/1.0/containers", {"name": name, "source": source} | fields)
     shown: dict[str, Any] = server.get(f"/1.0/containers/{name}")
@@ -41,18 +41,18 @@ def create(server: Daemon, name: str, **fields: Any) -> dict[str, Any]:
 
 
 def change(server: Daemon, name: str, action: str, **fields: Any) -> Any:
-    """A transition."""
+    """Request a state change."""
     return server.put(f"/1.0/containers/{name}/state", {"action": action} | fields)
 
 
 def run(server: Daemon, name: str, *command: str) -> int:
-    """The exit status of a command."""
+    """Run a command and return its exit status."""
     done = server.post(f"/1.0/containers/{name}/exec", {"command": list(command)})
     status: int = done["metadata"]["return"]
     return status
 
 
-def test_a_container_is_launched_with_a_lease_listed_and_deleted(server: Daemon, name: str) -> None:
+def test_launch_list_stop_and_delete(server: Daemon, name: str) -> None:
     server.lxc("launch", "bb", name)
     within(15, "a lease", lambda: "10.95.0." in server.lxc("list", name).stdout.decode())
     listed = server.lxc("list", name, "--format", "csv", "-c", "ns4").stdout.decode()
@@ -66,7 +66,7 @@ def test_a_container_is_launched_with_a_lease_listed_and_deleted(server: Daemon,
 
 
 @pytest.mark.extension("container_image_properties")
-def test_an_images_properties_become_keys_of_its_containers(server: Daemon, name: str, fingerprint: str) -> None:
+def test_image_properties_become_config_keys(server: Daemon, name: str, fingerprint: str) -> None:
     config = create(server, name)["config"]
     properties = server.get(f"/1.0/images/{fingerprint}")["properties"]
     assert properties
@@ -79,7 +79,7 @@ def test_an_images_properties_become_keys_of_its_containers(server: Daemon, name
 
 
 @pytest.mark.extension("container_last_used_at")
-def test_last_used_at_is_the_time_of_the_last_start(server: Daemon, name: str) -> None:
+def test_last_used_at_is_time_of_last_start(server: Daemon, name: str) -> None:
     assert create(server, name)["last_used_at"] == "1970-01-01T00:00:00Z"
     before = time.time()
     change(server, name, "start")
@@ -89,7 +89,7 @@ def test_last_used_at_is_the_time_of_the_last_start(server: Daemon, name: str) -
 
 
 @pytest.mark.extension("container_cpu_time")
-def test_the_state_shows_the_cpu_time_used(server: Daemon, name: str) -> None:
+def test_state_reports_cpu_time(server: Daemon, name: str) -> None:
     create(server, name)
     assert server.get(f"/1.0/containers/{name}/state")["cpu"] == {"usage": 0}
     change(server, name, "start")
@@ -100,7 +100,7 @@ def test_the_state_shows_the_cpu_time_used(server: Daemon, name: str) -> None:
 
 
 @pytest.mark.cgroup("memory")
-def test_the_state_of_a_running_and_of_a_stopped_container(server: Daemon, name: str) -> None:
+def test_state_of_running_and_stopped_container(server: Daemon, name: str) -> None:
     create(server, name)
     stopped = server.get(f"/1.0/containers/{name}/state")
     assert (stopped["status"], stopped["network"], stopped["disk"], stopped["pid"]) == ("Stopped", None, None, 0)
@@ -112,7 +112,7 @@ def test_the_state_of_a_running_and_of_a_stopped_container(server: Daemon, name:
     assert nic["hwaddr"] == server.get(f"/1.0/containers/{name}")["config"]["volatile.eth0.hwaddr"]
 
 
-def test_a_container_is_frozen_and_thawed(server: Daemon, name: str) -> None:
+def test_freeze_and_unfreeze(server: Daemon, name: str) -> None:
     create(server, name)
     change(server, name, "start")
     for action, status in (("freeze", "Frozen"), ("unfreeze", "Running"), ("freeze", "Frozen")):
@@ -121,7 +121,7 @@ def test_a_container_is_frozen_and_thawed(server: Daemon, name: str) -> None:
     change(server, name, "stop", force=True)
 
 
-def test_a_clean_stop_that_takes_too_long_fails_and_a_forced_one_joins_it(server: Daemon, name: str) -> None:
+def test_clean_stop_times_out_and_forced_stop_overrides_it(server: Daemon, name: str) -> None:
     create(server, name)
     change(server, name, "start")
     init = server.get(f"/1.0/containers/{name}/state")["pid"]
@@ -129,7 +129,7 @@ def test_a_clean_stop_that_takes_too_long_fails_and_a_forced_one_joins_it(server
     change(server, name, "freeze")
     with pytest.raises(ApiError, match="^shutting down the container failed$"):
         change(server, name, "stop", timeout=1)
-    assert server.get(f"/1.0/containers/{name}")["status"] == "Running"  # It was thawed for that.
+    assert server.get(f"/1.0/containers/{name}")["status"] == "Running"  # The stop thawed the container.
     waiting = server.request("PUT", f"/1.0/containers/{name}/state", {"action": "stop", "timeout": -1})
     assert waiting[0] == 202
     with pytest.raises(ApiError, match="^Container is busy running a stop operation$"):
@@ -138,10 +138,10 @@ def test_a_clean_stop_that_takes_too_long_fails_and_a_forced_one_joins_it(server
     assert server.get(f"/1.0/containers/{name}")["status"] == "Stopped"
 
 
-def test_a_container_stops_whose_control_group_stays(server: Daemon, name: str) -> None:
+def test_stop_succeeds_when_cgroup_cannot_be_removed(server: Daemon, name: str) -> None:
     create(server, name)
     change(server, name, "start")
-    process = subprocess.Popen(["sleep", "60"])  # A process of the host, which ends with no container.
+    process = subprocess.Popen(["sleep", "60"])  # A host process, which outlives the container.
     groups = groups_of(server, name)
     # In cgroup v2 only a leaf takes processes.
     group = Path(groups.first_version[0] if groups.first_version else f"{groups.second_version}/host")
@@ -154,11 +154,11 @@ def test_a_container_stops_whose_control_group_stays(server: Daemon, name: str) 
     change(server, name, "start")
 
 
-def test_a_stop_from_inside_is_seen_and_a_reboot_comes_back(server: Daemon, name: str) -> None:
+def test_reboot_and_poweroff_from_inside(server: Daemon, name: str) -> None:
     create(server, name)
     change(server, name, "start")
     first = server.get(f"/1.0/containers/{name}/state")["pid"]
-    # Without `-n` busybox waits for all disks of this host first, also for one that another test has cut off.
+    # Without `-n`, busybox syncs all host disks, including one that another test has suspended.
     run(server, name, "reboot", "-n", "-f")
     within(10, "another init", lambda: server.get(f"/1.0/containers/{name}/state")["pid"] not in (0, first))
     run(server, name, "poweroff", "-n", "-f")
@@ -167,7 +167,7 @@ def test_a_stop_from_inside_is_seen_and_a_reboot_comes_back(server: Daemon, name
     assert power == "STOPPED"
 
 
-def test_an_ephemeral_container_goes_with_its_stop_and_survives_a_restart(server: Daemon, name: str) -> None:
+def test_ephemeral_container_is_deleted_on_stop_but_not_restart(server: Daemon, name: str) -> None:
     create(server, name, ephemeral=True)
     change(server, name, "start")
     change(server, name, "restart", timeout=10)
@@ -183,7 +183,7 @@ def test_an_ephemeral_container_goes_with_its_stop_and_survives_a_restart(server
 
 
 @pytest.mark.cgroup("memory", "pids")
-def test_limits_are_in_force_at_once_and_a_wrong_one_changes_nothing(server: Daemon, name: str) -> None:
+def test_limits_apply_live_and_invalid_limit_changes_nothing(server: Daemon, name: str) -> None:
     create(server, name, config={"limits.memory": "64MB"})
     change(server, name, "start")
     server.patch(f"/1.0/containers/{name}", {"config": {"limits.processes": "50", "limits.memory": "96MiB"}})
@@ -198,7 +198,7 @@ def test_limits_are_in_force_at_once_and_a_wrong_one_changes_nothing(server: Dae
     assert limits_of(server, name)["memory.limit_in_bytes" if is_v1 else "memory.max"] == str(96 << 20)
 
 
-def test_a_change_is_whole_or_not_at_all(server: Daemon, name: str) -> None:
+def test_update_is_atomic(server: Daemon, name: str) -> None:
     before = create(server, name, config={"user.a": "1"}, description="first")
     server.patch(f"/1.0/containers/{name}", {"config": {"user.b": "2"}})
     after = server.get(f"/1.0/containers/{name}")
@@ -218,7 +218,7 @@ def test_a_change_is_whole_or_not_at_all(server: Daemon, name: str) -> None:
     assert server.get(f"/1.0/containers/{name}")["profiles"] == ["default"]
 
 
-def test_a_renamed_container_keeps_its_files(server: Daemon, name: str) -> None:
+def test_rename_keeps_files(server: Daemon, name: str) -> None:
     create(server, name)
     server.request("POST", f"/1.0/containers/{name}/files?path=/root/mark", b"here")
     server.post(f"/1.0/containers/{name}", {"name": f"{name}-new"})
@@ -228,7 +228,7 @@ def test_a_renamed_container_keeps_its_files(server: Daemon, name: str) -> None:
     server.delete(f"/1.0/containers/{name}-new")
 
 
-def test_a_copy_has_the_files_and_addresses_of_its_own(server: Daemon, name: str) -> None:
+def test_copy_keeps_files_and_gets_new_mac_address(server: Daemon, name: str) -> None:
     first = create(server, name, config={"user.a": "1"})
     server.request("POST", f"/1.0/containers/{name}/files?path=/root/mark", b"here")
     server.lxc("copy", name, f"{name}-copy")
@@ -239,7 +239,7 @@ def test_a_copy_has_the_files_and_addresses_of_its_own(server: Daemon, name: str
     server.delete(f"/1.0/containers/{name}-copy")
 
 
-def test_a_protected_container_stays(server: Daemon, name: str) -> None:
+def test_protected_container_cannot_be_deleted(server: Daemon, name: str) -> None:
     create(server, name, config={"security.protection.delete": "true"})
     with pytest.raises(ApiError, match="^Container is protected$"):
         server.delete(f"/1.0/containers/{name}")
@@ -255,7 +255,7 @@ def test_a_protected_container_stays(server: Daemon, name: str) -> None:
     ],
     ids=["privileged", "isolated", "shared"],
 )
-def test_id_maps(server: Daemon, name: str, config: dict[str, str], inside: str) -> None:
+def test_uid_map_follows_security_config(server: Daemon, name: str, config: dict[str, str], inside: str) -> None:
     create(server, name, config=config)
     change(server, name, "start")
     done = server.lxc("exec", name, "--", "cat", "/proc/self/uid_map").stdout.decode()
@@ -264,7 +264,7 @@ def test_id_maps(server: Daemon, name: str, config: dict[str, str], inside: str)
 
 
 @pytest.mark.slow
-def test_containers_run_on_while_the_daemon_restarts(server: Daemon, name: str) -> None:
+def test_container_survives_daemon_restart(server: Daemon, name: str) -> None:
     create(server, name)
     change(server, name, "start")
     pid = server.get(f"/1.0/containers/{name}/state")["pid"]
@@ -278,12 +278,12 @@ def test_containers_run_on_while_the_daemon_restarts(server: Daemon, name: str) 
     server.process.wait(10)
     subprocess.run(["kill", "-9", str(pid)], check=True)
     server.start().wait_ready()
-    # It ran when the daemon last knew: it starts again with it.
+    # Its last recorded state was running, so it is autostarted.
     within(10, "started again", lambda: server.get(f"/1.0/containers/{name}/state")["pid"] not in (0, pid))
 
 
 @pytest.mark.slow
-def test_a_process_in_a_container_passes_for_no_monitor(server: Daemon, name: str) -> None:
+def test_container_process_cannot_impersonate_lxc_monitor(server: Daemon, name: str) -> None:
     create(server, name)
     change(server, name, "start")
     create(server, f"{name}-2")
@@ -297,14 +297,14 @@ def test_a_process_in_a_container_passes_for_no_monitor(server: Daemon, name: st
         server.end()
         server.start().wait_ready()
         status = server.get(f"/1.0/containers/{name}-2/state")["status"]
-        change(server, name, "stop", force=True)  # And all its processes.
+        change(server, name, "stop", force=True)  # This also kills the impostor.
     assert status == "Stopped"
     server.delete(f"/1.0/containers/{name}-2")
 
 
 @pytest.mark.slow
-def test_bytes_that_are_no_text_harm_nobody(server: Daemon, name: str) -> None:
-    """A container names its processes, control groups, interfaces and files as it likes."""
+def test_non_utf8_names_are_tolerated(server: Daemon, name: str) -> None:
+    """A container can use arbitrary bytes in the names of processes, interfaces and files."""
     create(server, name)
     change(server, name, "start")
     pid = server.get(f"/1.0/containers/{name}/state")["pid"]
@@ -331,17 +331,17 @@ def test_bytes_that_are_no_text_harm_nobody(server: Daemon, name: str) -> None:
 
 
 def _commands() -> Iterator[bytes]:
-    """The names of all processes of this host."""
+    """Yield the names of all processes on the host."""
     for path in Path("/proc").glob("[0-9]*/comm"):
         with suppress(OSError):
             yield path.read_bytes()
 
 
 _LATE_INIT = b"#!/bin/sh\nsleep 1\ntrap 'exit 0' PWR\nwhile :; do sleep 0.1; done\n"
-"""An init that does not hear at first: the kernel drops signals for which it has no handler yet."""
+"""An init that installs its SIGPWR handler late. Until then the kernel drops the signal."""
 
 
-def test_a_container_that_has_just_begun_to_boot_can_be_stopped(server: Daemon, name: str) -> None:
+def test_clean_stop_works_early_in_boot(server: Daemon, name: str) -> None:
     create(server, name)
     files, init = f"/1.0/containers/{name}/files?path=/sbin/init", {"X-LXD-mode": "0755", "X-LXD-type": "file"}
     assert server.request("DELETE", files)[0] == 200

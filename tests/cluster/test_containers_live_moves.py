@@ -1,4 +1,4 @@
-"""Containers that move to another member while they run, with CRIU."""
+"""Live migration of containers between members with CRIU."""
 
 import os
 import re
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.lab, can]
 
 
 BRIDGED = {"type": "nic", "nictype": "bridged", "parent": "br9", "name": "eth0"}
-"""In a bridge that the first member has alone."""
+"""A NIC on a bridge that only the first member has."""
 
 
 FAST = {"name": "fast", "driver": "btrfs", "config": {"size": "1GiB"}}
@@ -29,7 +29,7 @@ ON_BTRFS = {"devices": {"root": {"type": "disk", "path": "/", "pool": "fast"}}}
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
-    """Two members: a third one takes the emulated processors of the lab too much time."""
+    """Two members. A third would overload the lab's emulated CPUs."""
     made = Cluster(directory / "c", 2, PREFIX + "c")
     try:
         made.start().form(storage_pools=[POOL, FAST], networks=[BRIDGE], profiles=[PROFILE])
@@ -41,7 +41,7 @@ def cluster(directory: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def counter(cluster: Cluster, cluster_fingerprint: str, request: pytest.FixtureRequest) -> Iterator[Counter]:
-    """A container that counts on the first member, asked through the second, with the fields of the parameter."""
+    """A counter container on m1, managed through m2. The parameter adds request fields."""
     source = {"type": "image", "fingerprint": cluster_fingerprint}
     cluster[2].post("/1.0/containers?target=m1", {"name": "c", "source": source, **request.param})
     made = Counter(cluster[2], "c")
@@ -51,7 +51,7 @@ def counter(cluster: Cluster, cluster_fingerprint: str, request: pytest.FixtureR
 
 
 def has_missed_nothing(counter: Counter) -> bool:
-    """Whether each number is there once in the file that the counter holds open."""
+    """Return whether the counter's open log file contains every number exactly once."""
     numbers = counter.api.request("GET", f"{counter.url}/files?path=/root/all")[2].split()
     return [int(number) for number in numbers] == list(range(1, len(numbers) + 1))
 
@@ -66,15 +66,15 @@ ADDRESS = "10.95.0.77"
 
 
 def shown_at(member: Daemon) -> int:
-    """What the container answers on the network of a member's bridge."""
+    """Fetch the container's count over a member's bridge. Returns 0 if it is unreachable."""
     return int(run(*host_of(member).enter, "curl", "-sm", "5", f"http://{ADDRESS}:7000/count", check=False) or 0)
 
 
 @pytest.mark.extension("container_snapshot_stateful_migration")
 @pytest.mark.parametrize("counter", [{}, PRIVILEGED], ids=["unprivileged", "privileged"], indirect=True)
-def test_processes_move_to_another_member_and_their_snapshots_too(cluster: Cluster, counter: Counter) -> None:
+def test_live_move_keeps_processes_and_stateful_snapshots(cluster: Cluster, counter: Counter) -> None:
     assert counter.run(f"ip addr add {ADDRESS}/24 dev eth0 && ip link set eth0 up") == 0
-    # The container of the test before had this address, and another MAC.
+    # The previous test's container had this address with another MAC.
     run(*host_of(cluster[1]).enter, "ip", "neigh", "flush", "to", ADDRESS, check=False)
     within(10, "it answers from the network", lambda: shown_at(cluster[1]) > 0)
     counter.api.ask("POST", f"{counter.url}/snapshots", {"name": "s", "stateful": True}, timeout=300)
@@ -96,7 +96,7 @@ def test_processes_move_to_another_member_and_their_snapshots_too(cluster: Clust
 
 
 @pytest.mark.parametrize("counter", [{}, ON_BTRFS], ids=["files", "streams"], indirect=True)
-def test_a_copy_on_another_member_has_the_processes_of_its_snapshots(cluster: Cluster, counter: Counter) -> None:
+def test_copy_to_member_keeps_stateful_snapshots(cluster: Cluster, counter: Counter) -> None:
     counter.api.ask("POST", f"{counter.url}/snapshots", {"name": "s", "stateful": True}, timeout=300)
     counter.goes_on_from(counter.count() + 20)
     cluster[2].lxc("copy", "c", "d", "--target", "m2", timeout=400)
@@ -116,23 +116,23 @@ PRECOPY = {"config": {"migration.incremental.memory": "true", "migration.increme
 @can_track
 @pytest.mark.extension("migration_pre_copy")
 @pytest.mark.parametrize("counter", [PRECOPY], ids=["unprivileged"], indirect=True)
-def test_memory_is_written_while_the_container_runs(cluster: Cluster, counter: Counter) -> None:
+def test_pre_copy_transfers_memory_while_container_runs(cluster: Cluster, counter: Counter) -> None:
     reached = counter.count()
     cluster[2].lxc("move", "c", "--target", "m2", timeout=400)
     assert where(counter) == ("m2", "Running")
     counter.goes_on_from(reached)
     assert has_missed_nothing(counter)
-    (found,) = re.findall(r"memory was written in rounds .*pages=\[(.*?)\]", cluster[1].output())
+    (found,) = re.findall(r"checkpointed container memory incrementally .*pages=\[(.*?)\]", cluster[1].output())
     *rounds, last = (int(number) for number in found.split(", "))
     assert len(rounds) >= 2 and rounds[0] > 1000 and last < rounds[0] / 4
 
 
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
-def test_processes_do_nothing_before_it_is_known_whose_they_are(cluster: Cluster, counter: Counter) -> None:
+def test_restored_processes_stay_frozen_until_move_commits(cluster: Cluster, counter: Counter) -> None:
     files = cluster[2].directory / "storage-pools/default/containers/c"
     _status, move, _body = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})
     within(60, "they are restored", (files / "state/restore.log").exists)
-    cluster[1].signal(SIGSTOP)  # Nothing can be decided now.
+    cluster[1].signal(SIGSTOP)  # The move cannot commit now.
     try:
         within(60, "they are there", lambda: not (files / "state").exists())
         reached = (files / "rootfs/root/count").read_text()
@@ -140,33 +140,32 @@ def test_processes_do_nothing_before_it_is_known_whose_they_are(cluster: Cluster
         assert (files / "rootfs/root/count").read_text() == reached
     finally:
         cluster[1].signal(SIGCONT)
-    cluster[1].get(f"{move['location']}/wait")  # Either end is right.
+    cluster[1].get(f"{move['location']}/wait")  # Either outcome is valid.
     within(60, "it is known where they are", lambda: where(counter)[1] == "Running")
     counter.goes_on_from(int(reached))
     assert has_missed_nothing(counter)
 
 
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
-def test_a_container_that_holds_its_move_up_can_be_stopped(
+def test_container_that_stalls_rsync_can_be_force_stopped(
     cluster: Cluster, counter: Counter, cluster_fingerprint: str
 ) -> None:
-    """As its root can: rsync waits for ever at a file that becomes a pipe."""
+    """Container root can stall rsync forever by replacing a file with a FIFO."""
     counter.api.ask("POST", f"{counter.url}/files?path=/root/large", os.urandom(100 << 20))
     move = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})[1]
     within(30, "its files are sent", lambda: hold(cluster[1], lambda one: one.name() == "rsync"))
     counter.change("stop", force=True)
-    assert "stopped by force" in cluster[1].get(f"{move['location']}/wait")["err"]
+    assert "force-stopped" in cluster[1].get(f"{move['location']}/wait")["err"]
     assert where(counter) == ("m1", "Stopped")
     cluster[2].lxc("delete", "c")
     source = {"type": "image", "fingerprint": cluster_fingerprint}
     cluster[2].post("/1.0/containers?target=m1", {"name": "c", "source": source})
-    cluster[2].lxc("move", "c", "--target", "m2")  # What has come of the one before is in nobody's way.
+    cluster[2].lxc("move", "c", "--target", "m2")  # Leftovers of the aborted move do not block this one.
 
 
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
-def test_a_container_that_holds_criu_up_can_be_stopped(cluster: Cluster, counter: Counter) -> None:
-    """As its root can: CRIU asks for the state of open files, also of those that a process of the container serves.
-    With that process CRIU's question ends."""
+def test_container_that_stalls_criu_can_be_force_stopped(cluster: Cluster, counter: Counter) -> None:
+    """Container root can stall CRIU with an open file on its own FUSE server, until that is killed."""
     init = psutil.Process(counter.api.get(f"{counter.url}/state")["pid"])
     move = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})[1]
     criu = within(30, "its processes are written", lambda: hold(cluster[1], lambda one: "dump" in one.cmdline()))
@@ -181,7 +180,7 @@ def test_a_container_that_holds_criu_up_can_be_stopped(cluster: Cluster, counter
 
 
 def hold(member: Daemon, is_it: Callable[[psutil.Process], bool]) -> psutil.Process | None:
-    """Stops a program that a member has started, once it runs."""
+    """Suspend and return the first descendant of a member's daemon that matches `is_it`, if any."""
     assert member.process
     for process in psutil.Process(member.process.pid).children(recursive=True):
         with suppress(psutil.Error):
@@ -192,8 +191,8 @@ def hold(member: Daemon, is_it: Callable[[psutil.Process], bool]) -> psutil.Proc
 
 
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
-def test_files_that_came_before_a_crash_are_not_built_upon(cluster: Cluster, counter: Counter) -> None:
-    """They may not have been on the disk then, and are not sent again."""
+def test_move_fails_if_target_restarts_after_file_transfer(cluster: Cluster, counter: Counter) -> None:
+    """The files received before the crash may be unsynced, and would not be sent again."""
     cluster[2].lxc("move", "c", "--target", "m2", timeout=400)
     move = counter.api.request("POST", f"{counter.url}?target=m1", {"name": "c", "migration": True})[1]
     dumped = cluster[2].directory / "storage-pools/default/containers/c/state/dump.log"
@@ -207,7 +206,7 @@ def test_files_that_came_before_a_crash_are_not_built_upon(cluster: Cluster, cou
         within(30, "others can reach it", lambda: run(*curl, check=False))
     finally:
         daemon.resume()
-    assert "was started anew" in cluster[2].get(f"{move['location']}/wait")["err"]
+    assert "target member restarted" in cluster[2].get(f"{move['location']}/wait")["err"]
     assert where(counter) == ("m2", "Running")
     counter.goes_on_from(counter.count())
     left = cluster[1].directory / "storage-pools/default/containers/c"
@@ -220,7 +219,7 @@ def process_of(member: Daemon) -> psutil.Process:
 
 
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
-def test_client_sees_why_the_source_could_not_send_files(cluster: Cluster, counter: Counter) -> None:
+def test_client_sees_source_side_transfer_error(cluster: Cluster, counter: Counter) -> None:
     """rsync cannot send a path that is longer than PATH_MAX."""
     nest = f"for level in $(seq 25); do mkdir up && mv deep up/{'x' * 200} && mv up deep; done"
     assert counter.run(f"cd /root && mkdir deep && {nest}") == 0
@@ -232,7 +231,7 @@ def test_client_sees_why_the_source_could_not_send_files(cluster: Cluster, count
 
 
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
-def test_processes_go_on_when_the_other_member_falls_silent(cluster: Cluster, counter: Counter) -> None:
+def test_container_resumes_on_source_when_target_hangs(cluster: Cluster, counter: Counter) -> None:
     move = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})[1]
     there, here = (cluster[number].directory / "storage-pools/default/containers/c" for number in (2, 1))
     within(60, "they are restored there", (there / "state/restore.log").exists)
@@ -243,14 +242,14 @@ def test_processes_go_on_when_the_other_member_falls_silent(cluster: Cluster, co
         within(20, "they go on here", lambda: count.read_text() != reached)
     finally:
         daemon.resume()
-    assert "m2 is not heard any more" in cluster[1].get(f"{move['location']}/wait")["err"]
+    assert "Lost contact with target member m2" in cluster[1].get(f"{move['location']}/wait")["err"]
     within(20, "the other member knows it", lambda: where(counter) == ("m1", "Running"))
     assert has_missed_nothing(counter)
     within(30, "nothing is left of it there", lambda: not there.exists())
 
 
 @pytest.mark.parametrize("counter", [{}], ids=["unprivileged"], indirect=True)
-def test_a_daemon_that_dies_while_processes_stand_still_finds_them_running(cluster: Cluster, counter: Counter) -> None:
+def test_container_resumes_after_source_crash_during_checkpoint(cluster: Cluster, counter: Counter) -> None:
     status, _headers, _data = counter.api.request("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True})
     assert status == 202
     pool = "storage-pools/default/containers/c"
@@ -268,9 +267,9 @@ def test_a_daemon_that_dies_while_processes_stand_still_finds_them_running(clust
 
 
 @pytest.mark.parametrize("counter", [{"devices": {"eth0": BRIDGED}}], ids=["unprivileged"], indirect=True)
-def test_processes_go_on_where_they_are_when_they_cannot_move(cluster: Cluster, counter: Counter) -> None:
-    """Their state is written and sent; the other member lacks the bridge that they need."""
-    for _try in range(2):  # The second one begins before the other member has removed all of the first.
+def test_container_resumes_on_source_when_restore_fails(cluster: Cluster, counter: Counter) -> None:
+    """The checkpoint is transferred, but the target lacks the container's bridge."""
+    for _try in range(2):  # The second attempt starts before the target has cleaned up after the first.
         with pytest.raises(ApiError, match="Missing parent 'br9'"):
             counter.api.ask("POST", f"{counter.url}?target=m2", {"name": "c", "migration": True}, timeout=400)
     assert where(counter) == ("m1", "Running")

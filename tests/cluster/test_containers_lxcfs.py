@@ -1,4 +1,4 @@
-"""What a container sees of its memory, processors and uptime, whatever becomes of lxcfs meanwhile."""
+"""The memory, CPU and uptime views that lxcfs gives a container, also when lxcfs crashes."""
 
 import subprocess
 from collections.abc import Iterator
@@ -13,11 +13,11 @@ from tests.harness.daemons import Daemon, within
 pytestmark = pytest.mark.slow
 
 LIMIT = 512_000_000 // 1024
-"""In kB, as /proc/meminfo has it."""
+"""The memory limit in kB, as in /proc/meminfo."""
 
 
 class Lxcfs:
-    """The one of a member, which has mounts of its own: nobody else on this machine sees it."""
+    """A private lxcfs in a member's mount namespace."""
 
     def __init__(self, member: Daemon, folder: Path) -> None:
         assert member.process is not None
@@ -25,7 +25,7 @@ class Lxcfs:
         self._folder = folder
 
     def start(self) -> None:
-        """As its service does it: what a dead one has left is unmounted first."""
+        """Unmount any stale mount and start lxcfs, as its service does."""
         self.unmount()
         self._process = lxcfs.start(self._folder, self._enter)
 
@@ -33,12 +33,12 @@ class Lxcfs:
         self._process.send_signal(number)
 
     def kill(self) -> None:
-        """It leaves a mount that gives errors."""
+        """Kill lxcfs, leaving a mount that returns errors."""
         self._process.kill()
         self._process.wait()
 
     def unmount(self) -> None:
-        """The host's own as well, where it has one: only this member loses it."""
+        """Unmount every lxcfs in this member's mount namespace, including the host's."""
         while subprocess.run([*self._enter, "umount", "--lazy", lxcfs.ROOT], capture_output=True).returncode == 0:
             pass
 
@@ -53,7 +53,7 @@ def own(server: Daemon, tmp_path: Path) -> Iterator[Lxcfs]:
 
 
 class Box:
-    """A container with a limit of memory."""
+    """A running container with a memory limit."""
 
     def __init__(self, api: Daemon, fingerprint: str, name: str, **config: str) -> None:
         self.api, self.name = api, name
@@ -70,7 +70,7 @@ class Box:
 
 @pytest.fixture
 def containers(server: Daemon, fingerprint: str) -> Iterator[Any]:
-    """Makes running ones, which are gone afterwards."""
+    """A factory of running containers, which are deleted afterwards."""
     made: list[str] = []
 
     def make(**config: str) -> Box:
@@ -84,7 +84,7 @@ def containers(server: Daemon, fingerprint: str) -> Iterator[Any]:
 
 @pytest.mark.parametrize("privileged", ["false", "true"])
 @pytest.mark.cgroup("cpuset", "memory")
-def test_a_container_sees_what_is_its_own(own: Lxcfs, containers: Any, privileged: str) -> None:
+def test_container_sees_its_own_memory_cpus_and_uptime(own: Lxcfs, containers: Any, privileged: str) -> None:
     box = containers(**{"security.privileged": privileged, "limits.cpu": "1"})
     within(10, "it sees its limit", lambda: box.memory() == LIMIT)
     box.api.put(f"/1.0/containers/{box.name}/state", {"action": "restart", "force": True})
@@ -95,11 +95,11 @@ def test_a_container_sees_what_is_its_own(own: Lxcfs, containers: Any, privilege
 
 
 @pytest.mark.cgroup("memory")
-def test_lxcfs_may_die_and_come_back(server: Daemon, own: Lxcfs, containers: Any) -> None:
-    """Its files are mounts inside, which give errors for ever when it has died."""
+def test_containers_recover_from_lxcfs_crash(server: Daemon, own: Lxcfs, containers: Any) -> None:
+    """The lxcfs files are bind mounts in the container, which would fail forever after a crash."""
     old = containers()
     within(10, "it sees its limit", lambda: old.memory() == LIMIT)
-    said = server.output().count("lxcfs does not answer")
+    said = server.output().count("lxcfs is not responding")
     own.kill()
     new = containers()
     for box in (old, new):
@@ -108,4 +108,4 @@ def test_lxcfs_may_die_and_come_back(server: Daemon, own: Lxcfs, containers: Any
     own.start()
     for box in (old, new):
         within(10, "it sees its limit again", lambda box=box: box.memory() == LIMIT)
-    assert server.output().count("lxcfs does not answer") == said + 1
+    assert server.output().count("lxcfs is not responding") == said + 1

@@ -1,4 +1,4 @@
-"""Containers of three members, each reached through another, with an image that was given to one of them."""
+"""Placement of containers on members, and requests forwarded between members."""
 
 import os
 import time
@@ -12,7 +12,7 @@ from tests.harness.daemons import ApiError, Cluster, UnixConnection, within
 
 @pytest.fixture(scope="module")
 def image_of_first(cluster: Cluster, image: bytes) -> str:
-    """The busybox image, given to the first member alone."""
+    """The busybox image, imported only on the first member."""
     done = cluster[1].ask("POST", "/1.0/images", image)
     fingerprint: str = done["metadata"]["fingerprint"]
     cluster[1].post("/1.0/images/aliases", {"name": "bb", "target": fingerprint})
@@ -21,7 +21,7 @@ def image_of_first(cluster: Cluster, image: bytes) -> str:
 
 @pytest.fixture
 def names(cluster: Cluster, image_of_first: str, request: pytest.FixtureRequest) -> Iterator[list[str]]:
-    """Names of three containers, which are gone afterwards."""
+    """Three container names. The containers are deleted afterwards."""
     stem = request.node.name.removeprefix("test_").replace("_", "-")[:40].rstrip("-")
     made = [f"{stem}-{number}" for number in (1, 2, 3)]
     yield made
@@ -29,7 +29,7 @@ def names(cluster: Cluster, image_of_first: str, request: pytest.FixtureRequest)
         cluster[1].lxc("delete", "--force", name, check=False)
 
 
-def test_each_member_runs_what_another_one_was_asked_for(cluster: Cluster, names: list[str]) -> None:
+def test_requests_are_forwarded_to_hosting_member(cluster: Cluster, names: list[str]) -> None:
     for number, name in enumerate(names, 1):
         through = cluster[number % 3 + 1]
         through.lxc("launch", "bb", name, "--target", f"m{number}")
@@ -48,7 +48,7 @@ def test_each_member_runs_what_another_one_was_asked_for(cluster: Cluster, names
 
 
 @pytest.mark.extension("cluster_internal_copy")
-def test_a_container_that_runs_is_copied_on_its_member_and_to_another(cluster: Cluster, names: list[str]) -> None:
+def test_running_container_is_copied_locally_and_to_another_member(cluster: Cluster, names: list[str]) -> None:
     source, near, far = names
     cluster[1].lxc("launch", "bb", source, "--target", "m1", "--config", "user.of=source")
     url = "/1.0/containers/{}/files?path=/root/f"
@@ -66,7 +66,7 @@ def test_a_container_that_runs_is_copied_on_its_member_and_to_another(cluster: C
     cluster[1].lxc("delete", far)
     refused = cluster[2].lxc("copy", source, far, "--target", "m3", "--storage", "nowhere", check=False)
     assert b'The "nowhere" storage pool doesn\'t exist' in refused.stderr
-    # Who asks for the copy alone gets all that the source has.
+    # A copy request without configuration inherits the source's.
     asked = {"type": "copy", "source": f"{source}/s0"}
     cluster[1].post("/1.0/containers?target=m2", {"name": far, "source": asked})
     assert cluster[1].get(f"/1.0/containers/{far}")["config"]["user.of"] == "source"
@@ -77,12 +77,12 @@ def test_a_container_that_runs_is_copied_on_its_member_and_to_another(cluster: C
 
 
 @pytest.mark.slow
-def test_a_large_file_passes_a_member_at_little_cost(cluster: Cluster, names: list[str]) -> None:
+def test_forwarding_large_file_uses_little_memory_and_cpu(cluster: Cluster, names: list[str]) -> None:
     relay, url, size = cluster[2], f"/1.0/containers/{names[0]}/files?path=/big", 192 << 20
     cluster[1].post("/1.0/containers?target=m1", {"name": names[0], "source": {"type": "none"}})
     block = os.urandom(1 << 20)
     process = Path(f"/proc/{relay.get('/1.0')['environment']['server_pid']}")
-    (process / "clear_refs").write_text("5")  # The peak begins anew.
+    (process / "clear_refs").write_text("5")  # Reset the peak RSS.
     memory, seconds = peak(process), processor_time(process)
     connection = UnixConnection(str(relay.socket), 120)
     connection.request("POST", url, (block for _ in range(size >> 20)), {"Content-Length": str(size)})
@@ -95,23 +95,23 @@ def test_a_large_file_passes_a_member_at_little_cost(cluster: Cluster, names: li
     connection.close()
     assert received == size
     assert peak(process) - memory < 32 << 20
-    # Measured: 3 ms a MiB on a busy host; the bar is 10.
+    # Measured: 3 ms per MiB on a busy host.
     assert (processor_time(process) - seconds) / (2 * size >> 20) < 0.02
 
 
 def peak(process: Path) -> int:
-    """The most bytes of memory that a process (its directory in /proc) has held."""
+    """Return the peak RSS in bytes of a process, given its /proc directory."""
     lines = (process / "status").read_text().splitlines()
     return next(int(line.split()[1]) << 10 for line in lines if line.startswith("VmHWM:"))
 
 
 def processor_time(process: Path) -> float:
-    """Seconds that a process has computed, in the kernel and outside."""
+    """Return the user and system CPU time of a process in seconds."""
     fields = (process / "stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def test_without_a_target_the_emptiest_member_gets_it(cluster: Cluster, names: list[str]) -> None:
+def test_default_placement_picks_least_loaded_member(cluster: Cluster, names: list[str]) -> None:
     for name in names:
         cluster[1].post("/1.0/containers", {"name": name, "source": {"type": "none"}})
     assert {cluster[2].get(f"/1.0/containers/{name}")["location"] for name in names} == {"m1", "m2", "m3"}
@@ -119,7 +119,7 @@ def test_without_a_target_the_emptiest_member_gets_it(cluster: Cluster, names: l
         cluster[1].post("/1.0/containers?target=m9", {"name": "x", "source": {"type": "none"}})
 
 
-def test_nothing_is_placed_on_a_member_that_has_just_fallen(cluster: Cluster, names: list[str]) -> None:
+def test_placement_avoids_member_that_just_crashed(cluster: Cluster, names: list[str]) -> None:
     for number in (1, 2):
         cluster[1].lxc("init", "bb", names[number - 1], "--target", f"m{number}")
     cluster[3].kill()
@@ -133,7 +133,7 @@ def test_nothing_is_placed_on_a_member_that_has_just_fallen(cluster: Cluster, na
         cluster[3].start().wait_ready()
 
 
-def test_a_name_is_taken_in_the_whole_cluster(cluster: Cluster, names: list[str]) -> None:
+def test_container_name_is_unique_across_cluster(cluster: Cluster, names: list[str]) -> None:
     body = {"name": names[0], "source": {"type": "none"}}
     cluster[1].post("/1.0/containers?target=m1", body)
     with pytest.raises(ApiError, match=f"^Container '{names[0]}' already exists$"):
@@ -142,7 +142,7 @@ def test_a_name_is_taken_in_the_whole_cluster(cluster: Cluster, names: list[str]
 
 @pytest.mark.slow
 @pytest.mark.cgroup("pids")
-def test_a_profile_changed_on_one_member_acts_on_another(cluster: Cluster, names: list[str]) -> None:
+def test_profile_change_applies_on_another_member(cluster: Cluster, names: list[str]) -> None:
     cluster[1].post("/1.0/profiles", {"name": "limited"})
     body = {"name": names[0], "source": {"type": "image", "alias": "bb"}, "profiles": ["default", "limited"]}
     cluster[1].post("/1.0/containers?target=m2", body)
@@ -154,13 +154,13 @@ def test_a_profile_changed_on_one_member_acts_on_another(cluster: Cluster, names
 
 
 def _processes(name: str) -> set[str]:
-    """The limits of processes of a container's groups, wherever this host mounts them."""
+    """Return the `pids.max` values of a container's cgroups."""
     groups = Path("/sys/fs/cgroup").glob(f"**/lxd-node.payload.{name}.*/pids.max")
     return {path.read_text().strip() for path in groups}
 
 
 @pytest.mark.slow
-def test_a_container_whose_member_dies_runs_on_and_is_answered_again(cluster: Cluster, names: list[str]) -> None:
+def test_container_survives_crash_of_its_member_daemon(cluster: Cluster, names: list[str]) -> None:
     cluster[1].post("/1.0/containers?target=m3", {"name": names[0], "source": {"type": "image", "alias": "bb"}})
     cluster[1].put(f"/1.0/containers/{names[0]}/state", {"action": "start"})
     pid = cluster[1].get(f"/1.0/containers/{names[0]}/state")["pid"]
@@ -176,6 +176,6 @@ def test_a_container_whose_member_dies_runs_on_and_is_answered_again(cluster: Cl
 
 
 def _status(cluster: Cluster, name: str) -> str:
-    """The status of a container in the recursive list of the first member."""
+    """Return a container's status from the first member's recursive list."""
     listed = cluster[1].get("/1.0/containers?recursion=1")
     return next(str(one["status"]) for one in listed if one["name"] == name)

@@ -1,4 +1,4 @@
-"""metadata.yaml and templates of a container through the API, through any member, and what becomes of them."""
+"""Editing a container's metadata.yaml and templates through any member."""
 
 import json
 from collections.abc import Iterator
@@ -23,12 +23,12 @@ def container(cluster: Cluster, image: bytes) -> Iterator[str]:
 
 
 def url(container: str, template: str | None = None) -> str:
-    """Where the metadata, or a template, of a container is."""
+    """Return the URL of a container's metadata or of one of its templates."""
     return f"/1.0/containers/{container}/metadata" + (f"/templates?path={template}" if template else "")
 
 
 def content(member: Daemon, container: str, template: str) -> bytes:
-    """A template as it is."""
+    """Return the unrendered content of a template."""
     return member.request("GET", url(container, template))[2]
 
 
@@ -61,7 +61,7 @@ def test_metadata_and_templates_are_edited_through_any_member(cluster: Cluster, 
     assert third.get(f"{url(container)}/templates") == before
 
 
-def test_the_client_edits_them(cluster: Cluster, container: str) -> None:
+def test_lxc_edits_metadata_and_templates(cluster: Cluster, container: str) -> None:
     first = cluster[1]
     first.lxc("config", "template", "create", container, "empty.tpl")
     first.lxc("config", "template", "edit", container, "empty.tpl", stdin=b"no longer\n")
@@ -73,7 +73,7 @@ def test_the_client_edits_them(cluster: Cluster, container: str) -> None:
     assert first.get(url(container))["expiry_date"] == 5
 
 
-def test_what_is_wrong_is_refused_with_lxds_words(cluster: Cluster, container: str) -> None:
+def test_invalid_template_request_fails_with_lxd_error_message(cluster: Cluster, container: str) -> None:
     for method, path, code, words in [
         ("POST", f"{url(container)}/templates", 400, "missing path argument"),
         ("PUT", f"{url(container)}/templates", 400, "missing path argument"),
@@ -89,13 +89,13 @@ def test_what_is_wrong_is_refused_with_lxds_words(cluster: Cluster, container: s
             assert (status, json.loads(body)["error"]) == (code, words)
 
 
-def test_links_in_an_image_lead_nowhere(cluster: Cluster, container: str) -> None:
+def test_template_symlink_is_not_followed(cluster: Cluster, container: str) -> None:
     volume = cluster[2].directory / "containers" / container
     link, secret = volume / "templates/link", cluster[2].directory / "server.key"
     link.symlink_to(secret)
     status, _, body = cluster[2].request("GET", url(container, "link"))
     assert status == 500 and b"KEY" not in body
     before = secret.read_bytes()
-    cluster[2].ask("PUT", url(container, "link"), b"replaced")  # The link itself, not what it names.
+    cluster[2].ask("PUT", url(container, "link"), b"replaced")  # This replaces the symlink, not its target.
     assert secret.read_bytes() == before and content(cluster[1], container, "link") == b"replaced"
     cluster[2].delete(url(container, "link"))

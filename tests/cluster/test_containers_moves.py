@@ -1,4 +1,4 @@
-"""Containers that move from one member to another, and what is left when a member falls in between."""
+"""Moving stopped containers between members, including crashes during a move."""
 
 import os
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def fingerprint(cluster: Cluster) -> str:
-    """An image on the first member whose containers take some time to move."""
+    """An image on the first member that is large enough to interrupt a move."""
     done = cluster[1].ask("POST", "/1.0/images", unified(assemble(find_busybox(), padding=24)))
     found: str = done["metadata"]["fingerprint"]
     return found
@@ -21,7 +21,7 @@ def fingerprint(cluster: Cluster) -> str:
 
 @pytest.fixture
 def name(cluster: Cluster, fingerprint: str, request: pytest.FixtureRequest) -> Iterator[str]:
-    """The name of a container on the second member with a snapshot `before`; it is gone afterwards."""
+    """A container on the second member with the snapshot `before`. It is deleted afterwards."""
     made = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
     source = {"type": "image", "fingerprint": fingerprint}
     config = {"security.idmap.isolated": "true"}
@@ -35,18 +35,18 @@ def name(cluster: Cluster, fingerprint: str, request: pytest.FixtureRequest) -> 
 
 
 def volumes(member: Daemon, name: str) -> list[bool]:
-    """Whether a member has the volumes of a container, and of its snapshots."""
+    """Return whether a member has the container's volume and its snapshot volumes."""
     pool = member.directory / "storage-pools/default"
     return [(pool / kind / name).exists() for kind in ("containers", "snapshots")]
 
 
 def mark(cluster: Cluster, name: str) -> str:
-    """What the mark of a container says."""
+    """Read the container's marker file."""
     return cluster[1].request("GET", f"/1.0/containers/{name}/files?path=/root/mark")[2].decode()
 
 
 @pytest.mark.parametrize("new", ["", "-new"], ids=["same name", "another name"])
-def test_a_container_moves_with_all_that_it_has(cluster: Cluster, name: str, new: str) -> None:
+def test_move_keeps_config_files_and_snapshots(cluster: Cluster, name: str, new: str) -> None:
     was = cluster[1].get(f"/1.0/containers/{name}")
     big = os.urandom(2 << 20)
     cluster[1].ask("POST", f"/1.0/containers/{name}/files?path=/root/big", big)
@@ -71,7 +71,7 @@ def test_a_container_moves_with_all_that_it_has(cluster: Cluster, name: str, new
     assert volumes(cluster[3], name + new) == [False, False]
 
 
-def test_what_cannot_move_is_refused(cluster: Cluster, name: str) -> None:
+def test_invalid_move_is_rejected(cluster: Cluster, name: str) -> None:
     cluster[1].post("/1.0/containers", {"name": f"{name}-new", "source": {"type": "none"}})
     for target, new, words in [
         ("m2", name, f"Container {name} is on member m2 already"),
@@ -85,7 +85,7 @@ def test_what_cannot_move_is_refused(cluster: Cluster, name: str) -> None:
     assert volumes(cluster[2], name) == [True, True]
     foreign = cluster[3].directory / "storage-pools/default/containers" / name
     foreign.mkdir(parents=True)
-    with pytest.raises(ApiError, match="are in the way"):
+    with pytest.raises(ApiError, match="an orphaned volume with that name exists"):
         cluster[1].post(f"/1.0/containers/{name}?target=m3", {"name": name, "migration": True})
     assert foreign.exists()
     foreign.rmdir()
@@ -93,7 +93,7 @@ def test_what_cannot_move_is_refused(cluster: Cluster, name: str) -> None:
 
 
 @pytest.mark.parametrize("falls", [2, 3], ids=["old member", "new member"])
-def test_a_member_that_falls_in_between_leaves_one_whole_container(cluster: Cluster, name: str, falls: int) -> None:
+def test_crash_during_move_leaves_one_complete_container(cluster: Cluster, name: str, falls: int) -> None:
     arriving = cluster[3].directory / "storage-pools/default/containers" / name / "rootfs"
     status, _, _ = cluster[2].request("POST", f"/1.0/containers/{name}?target=m3", {"name": name, "migration": True})
     assert status == 202
@@ -112,8 +112,8 @@ def test_a_member_that_falls_in_between_leaves_one_whole_container(cluster: Clus
 
 
 @pytest.mark.parametrize("asked", [1, 2, 3])
-def test_a_copy_is_made_on_another_member(cluster: Cluster, name: str, asked: int) -> None:
-    """By LXD's client, which leaves it to the members; through the source, the target, and neither."""
+def test_copy_to_another_member(cluster: Cluster, name: str, asked: int) -> None:
+    """`lxc copy` is run through the source, the target and a third member."""
     cluster[asked].lxc("copy", name, f"{name}-new", "--target", "m3")
     copied = cluster[1].get(f"/1.0/containers/{name}-new")
     assert copied["location"] == "m3" and volumes(cluster[3], f"{name}-new") == [True, True]
@@ -129,8 +129,8 @@ def test_a_copy_is_made_on_another_member(cluster: Cluster, name: str, asked: in
 @pytest.mark.parametrize(
     ("folder", "below"), [("files?path=/root", "/"), ("metadata/templates?path=", "")], ids=["files", "templates"]
 )
-def test_files_that_were_written_while_it_moved_are_there(cluster: Cluster, name: str, folder: str, below: str) -> None:
-    """Or their clients were told that they may not be."""
+def test_writes_acknowledged_during_move_are_kept(cluster: Cluster, name: str, folder: str, below: str) -> None:
+    """Writes that could be lost must fail."""
     files = f"/1.0/containers/{name}/{folder}"
     move = cluster[1].request("POST", f"/1.0/containers/{name}?target=m3", {"name": name, "migration": True})[1]
     answers: dict[str, tuple[int, bytes]] = {}
@@ -140,6 +140,6 @@ def test_files_that_were_written_while_it_moved_are_there(cluster: Cluster, name
     assert cluster[1].get(f"{move['location']}/wait")["err"] == ""
     acknowledged = {number for number, (status, _) in answers.items() if status == 200}
     assert acknowledged - set(cluster[1].get(files)) == set()
-    assert any(b"is on its way to another place" in body for _, body in answers.values())
+    assert any(b"it is being moved" in body for _, body in answers.values())
     in_vain = set(cluster[1].get(files)) & (answers.keys() - acknowledged)
     assert len(in_vain) <= 1, "only the one that was under way: tar fails on what changes while it reads"

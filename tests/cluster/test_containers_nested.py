@@ -1,4 +1,4 @@
-"""A container in a container: lxd-node itself, run in an unprivileged container of this server, has one of its own."""
+"""Nested containers: lxd-node runs in an unprivileged container and starts its own."""
 
 import shutil
 import subprocess
@@ -15,12 +15,12 @@ pytestmark = pytest.mark.slow
 
 INSIDE = "/var/lib/inner"
 REPOSITORY = LXD_NODE.parents[2]
-"""The repository: the programs inside are the host's, mounted to where they are."""
+"""The repository, mounted at the same path in the outer container."""
 
 
 @pytest.fixture
 def outer(server: Daemon, image: bytes) -> Iterator[str]:
-    """An unprivileged container that may nest, with the programs of this host and an image to make more of."""
+    """An unprivileged container with nesting enabled, the host's programs and an image file."""
     trees = {Path("/usr"), REPOSITORY, Path(sys.base_prefix).resolve()}
     mounts = {path for path in trees if path == Path("/usr") or not path.is_relative_to("/usr")}
     devices = {
@@ -49,12 +49,12 @@ def _put(server: Daemon, path: str, content: bytes = b"", **headers: str) -> Non
 
 
 def run(server: Daemon, *command: str, check: bool = True) -> subprocess.CompletedProcess[bytes]:
-    """Runs a command in the outer container, for the daemon in there."""
+    """Run a command in the outer container with the inner daemon's environment."""
     environment = (f"LXD_DIR={INSIDE}", "LXD_CONF=/root/conf", "HOME=/root")
     return server.lxc("exec", "-T", "outer", "--", "env", *environment, *command, check=check)
 
 
-def test_a_container_runs_in_a_container(server: Daemon, outer: str) -> None:
+def test_nested_container_runs(server: Daemon, outer: str) -> None:
     start = f"mkdir {INSIDE}; setsid {LXD_NODE} daemon >{INSIDE}.log 2>&1 </dev/null &"
     run(server, "sh", "-c", start)
     within(20, "a daemon inside", lambda: run(server, str(LXD_NODE), "waitready", check=False).returncode == 0)
@@ -67,12 +67,13 @@ def test_a_container_runs_in_a_container(server: Daemon, outer: str) -> None:
         run(server, "lxc", *words.split())
     assert run(server, "lxc", "exec", "-T", "inner", "--", "hostname").stdout == b"inner\n"
     shown = run(server, "lxc", "exec", "-T", "inner", "--", "cat", "/proc/self/uid_map").stdout.split()
-    assert shown == [b"0", b"65536", b"65536"]  # As the outer one sees it, whose own ids are others already.
+    assert shown == [b"0", b"65536", b"65536"]  # Relative to the outer container's ID map.
     assert (
         run(server, "lxc", "exec", "-T", "inner", "--", "sh", "-c", "chown 5 /root && ls /dev/lxd").stdout == b"sock\n"
     )
     filters = run(server, "lxc", "exec", "-T", "inner", "--", "grep", "Seccomp_filters", "/proc/1/status").stdout
     inherited = run(server, "grep", "Seccomp_filters", "/proc/self/status").stdout
-    assert int(filters.split()[1]) == int(inherited.split()[1]) + 1  # liblxc gave none to who had one already.
+    # Regression: liblxc skipped the filter if one was inherited.
+    assert int(filters.split()[1]) == int(inherited.split()[1]) + 1
     run(server, "lxc", "delete", "--force", "inner")
     run(server, str(LXD_NODE), "shutdown")

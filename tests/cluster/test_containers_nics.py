@@ -1,4 +1,4 @@
-"""Network interfaces of containers, from their start on and while they run, through another member."""
+"""NIC devices at start and by hotplug, through a member that does not host the container."""
 
 import json
 import os
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 _NIC = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}
 
 
-def test_a_nic_is_plugged_gets_a_lease_and_goes(either: Box) -> None:
+def test_hotplugged_nic_gets_lease_and_is_detached(either: Box) -> None:
     either.plug(eth1={"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "hwaddr": "00:16:3e:11:22:33"})
     assert either.network()["eth1"]["hwaddr"] == "00:16:3e:11:22:33"
     assert either.network()["eth1"]["state"] == "up"
@@ -31,7 +31,7 @@ def test_a_nic_is_plugged_gets_a_lease_and_goes(either: Box) -> None:
     assert "volatile.eth1.name" not in either.api.get(either.url)["config"]
 
 
-def test_nics_of_every_kind_are_plugged_and_there_from_the_start(make: Make, cluster: Cluster) -> None:
+def test_each_nic_type_works_by_hotplug_and_at_start(make: Make, cluster: Cluster) -> None:
     box = make()
     assert cluster[1].host is not None
     subprocess.run([*cluster[1].host.enter, "ip", "link", "add", "spare", "type", "veth", "peer", "spare1"], check=True)
@@ -56,7 +56,7 @@ def test_nics_of_every_kind_are_plugged_and_there_from_the_start(make: Make, clu
         subprocess.run([*cluster[1].host.enter, "ip", "link", "del", "spare1"], check=False)
 
 
-def test_an_interface_of_the_host_comes_back_as_it_was(make: Make, cluster: Cluster) -> None:
+def test_physical_nic_is_restored_to_host(make: Make, cluster: Cluster) -> None:
     def link(name: str) -> dict[str, Any]:
         links = {one["ifname"]: one for one in json.loads(run(*host.enter, "ip", "-j", "link"))}
         assert name in links
@@ -79,7 +79,7 @@ def test_an_interface_of_the_host_comes_back_as_it_was(make: Make, cluster: Clus
         box.unplug("more")
         assert is_back()
         box.plug(more=nic | {"mtu": "1300"})
-        die()  # After it was plugged, and then with the nic from the start.
+        die()  # First with a hotplugged NIC, then with one attached at start.
         within(5, "it is as it was", is_back)
         for end in (die, lambda: box.api.lxc("stop", "--force", box.name)):
             box.api.put(f"{box.url}/state", {"action": "start"})
@@ -90,15 +90,15 @@ def test_an_interface_of_the_host_comes_back_as_it_was(make: Make, cluster: Clus
         box.holder.kill()
         os.kill(pid, signal.SIGKILL)
         within(5, "it is back without a daemon", is_back)
-        box.holder.start().wait_ready()  # The container starts with it, and gets the interface again.
+        box.holder.start().wait_ready()  # The container autostarts and takes the interface again.
         box.api.lxc("stop", "--force", box.name)
         within(5, "it is as it was", is_back)
     finally:
         run(*host.enter, "ip", "link", "del", "lent1", check=False)
 
 
-def test_a_link_made_for_a_nic_goes_when_its_container_has_ended_without_a_daemon(make: Make, cluster: Cluster) -> None:
-    """Such links are VLANs, which many kernels do not have: another one stands for it, noted as they are."""
+def test_vlan_link_of_exited_container_is_deleted_at_restart(make: Make, cluster: Cluster) -> None:
+    """Many kernels lack VLAN support, so a macvlan link is recorded as a VLAN instead."""
     one, other, host = make(), make(), cluster[1].host
     assert host is not None
     run(*host.enter, "ip", "link", "add", "link", "lxdbr0", "name", "lxdbr0.5", "type", "macvlan")
@@ -114,16 +114,16 @@ def test_a_link_made_for_a_nic_goes_when_its_container_has_ended_without_a_daemo
     within(5, "it has gone", lambda: "lxdbr0.5" not in run(*host.enter, "ip", "link"))
 
 
-def test_a_named_nic_comes_back_though_a_connection_keeps_the_old_network(make: Make) -> None:
+def test_host_name_is_reusable_while_old_namespace_lingers(make: Make) -> None:
     box = make()
     box.plug(more={"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth1", "host_name": "again0"})
     pid = box.api.get(f"{box.url}/state")["pid"]
-    with open(f"/proc/{pid}/ns/net"):  # As a connection does that was not closed in order.
+    with open(f"/proc/{pid}/ns/net"):  # Keep the namespace alive, as a lingering connection does.
         box.restart()
         assert box.network()["eth1"]["host_name"] == "again0"
 
 
-def test_a_plugged_nic_has_the_mtu_of_its_bridge(make: Make, cluster: Cluster) -> None:
+def test_hotplugged_nic_inherits_bridge_mtu(make: Make, cluster: Cluster) -> None:
     box, network = make(), "/1.0/networks/lxdbr0"
     before = cluster[1].get(network)["config"]
     try:
@@ -134,11 +134,11 @@ def test_a_plugged_nic_has_the_mtu_of_its_bridge(make: Make, cluster: Cluster) -
         cluster[1].put(network, {"config": before})
 
 
-def test_a_nic_whose_name_is_taken_takes_nothing_from_who_has_it(make: Make, cluster: Cluster) -> None:
+def test_nic_name_conflict_leaves_existing_interface_intact(make: Make, cluster: Cluster) -> None:
     box, host = make(), cluster[1].host
     assert host is not None
     run(*host.enter, "ip", "link", "add", "own0", "address", "00:16:3e:00:00:77", "type", "veth")
-    taken = "^Interface (.* cannot be added: File exists$|'lxdbr0' exists already: )"
+    taken = "^(Failed to add interface .*: File exists$|Interface 'lxdbr0' already exists. )"
     try:
         before = run(*host.enter, "ip", "-o", "link", "show", "type", "bridge"), box.network()["eth0"]["hwaddr"]
         for entry in (
@@ -155,7 +155,7 @@ def test_a_nic_whose_name_is_taken_takes_nothing_from_who_has_it(make: Make, clu
         run(*host.enter, "ip", "link", "del", "own0")
 
 
-def test_a_nic_of_a_profile_is_plugged_on_the_member_that_runs_the_container(make: Make, cluster: Cluster) -> None:
+def test_profile_nic_is_hotplugged_on_hosting_member(make: Make, cluster: Cluster) -> None:
     cluster[1].post("/1.0/profiles", {"name": "wired"})
     try:
         box = make(profiles=["default", "wired"])
@@ -169,7 +169,7 @@ def test_a_nic_of_a_profile_is_plugged_on_the_member_that_runs_the_container(mak
         cluster[1].delete("/1.0/profiles/wired")
 
 
-def test_frames_under_a_foreign_address_do_not_leave_a_container(make: Make, cluster: Cluster) -> None:
+def test_mac_filtering_drops_spoofed_frames(make: Make, cluster: Cluster) -> None:
     def filters() -> str:
         assert cluster[1].host is not None
         return run(*cluster[1].host.enter, "nft", "list", "ruleset", "bridge")
@@ -199,12 +199,12 @@ def test_frames_under_a_foreign_address_do_not_leave_a_container(make: Make, clu
         box.plug(more=nic | {"security.mac_filtering": "true", "host_name": 'a"b'})
 
 
-def test_a_vlan_that_the_bridge_does_not_know_is_refused(make: Make) -> None:
-    with pytest.raises(ApiError, match="^Nic 'more' has a vlan, which 'lxdbr0' does not know"):
+def test_vlan_on_bridge_without_vlan_support_is_rejected(make: Make) -> None:
+    with pytest.raises(ApiError, match="^Cannot set vlan on nic 'more': 'lxdbr0' is not an Open vSwitch"):
         make().plug(more={"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "vlan": "7"})
 
 
-def test_traffic_to_a_container_is_limited_in_place(make: Make, cluster: Cluster) -> None:
+def test_nic_rate_limit_changes_live(make: Make, cluster: Cluster) -> None:
     box = make()
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth0"}
 
@@ -221,13 +221,13 @@ def test_traffic_to_a_container_is_limited_in_place(make: Make, cluster: Cluster
     assert "rate 2Mbit" in classes() and box.network()["eth0"]["host_name"] == before
     box.restart()
     assert "rate 2Mbit" in classes()
-    with pytest.raises(ApiError, match=r"^Limits of veth\w+ cannot be set: "):
+    with pytest.raises(ApiError, match=r"^Failed to set bandwidth limits on veth\w+: "):
         box.plug(eth0=nic | {"limits.ingress": "4Mbit", "limits.egress": f"{2**62}bit"})
     within(10, "the old one again", lambda: "rate 2Mbit" in classes())
     box.plug(eth0=nic)
     assert "rate" not in classes()
     macvlan = {"type": "nic", "nictype": "macvlan", "parent": "lxdbr0", "limits.max": "2Mbit"}
-    for _ in range(4):  # Nobody else plugs meanwhile what is refused in the end.
+    for _ in range(4):  # The reconciler must not attach a device that is about to be rejected.
         with pytest.raises(ApiError, match=r"^Network limits are only supported on bridged and p2p interfaces$"):
             box.plug(mac=macvlan)
         assert "eth1" not in box.network()

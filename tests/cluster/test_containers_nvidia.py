@@ -1,6 +1,4 @@
-"""nvidia.runtime with LXC's real hook and a stand-in for NVIDIA's tool: what the driver's files would be is one file.
-
-The machine of the tests has no such card; seen are the hook's call in the container's namespaces and its effect."""
+"""`nvidia.runtime` with LXC's real hook and a fake nvidia-container-cli, so no GPU is needed."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,7 +19,7 @@ mkdir -p "$last/usr/bin" && echo "$@" >"$last/usr/bin/nvidia-smi"
 
 @pytest.fixture
 def tools(server: Daemon, directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A directory in the daemon's PATH, and the daemon started with it."""
+    """A directory in the PATH of the daemon, which is restarted to pick it up."""
     folder = directory / "tools"
     folder.mkdir(mode=0o755)
     monkeypatch.setenv("PATH", f"{folder}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
@@ -35,7 +33,7 @@ def tools(server: Daemon, directory: Path, monkeypatch: pytest.MonkeyPatch) -> I
 
 @pytest.mark.skipif(not _HOOK.exists(), reason="LXC's hook for NVIDIA is not installed")
 @pytest.mark.extension("nvidia_runtime")
-def test_the_drivers_files_come_in_by_the_hook(server: Daemon, image: bytes, tools: Path) -> None:
+def test_nvidia_hook_installs_driver_files(server: Daemon, image: bytes, tools: Path) -> None:
     fingerprint = server.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
     source = {"type": "image", "fingerprint": fingerprint}
     server.post("/1.0/containers", {"name": "card", "source": source, "config": {"nvidia.runtime": "true"}})

@@ -1,4 +1,4 @@
-"""Proxy devices between a host and its container, set through a member that does not hold it, with real clients."""
+"""Proxy devices, configured through a member that does not host the container."""
 
 import os
 import signal
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 
 class Box:
-    """A running container on the first member: `inside` and `outside` enter its and its host's network."""
+    """A running container on m1. `inside` and `outside` enter its and its host's network namespace."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.api = cluster[2]
@@ -37,11 +37,11 @@ class Box:
 
     @property
     def root(self) -> int:
-        """The host's id of the container's root."""
+        """The host UID of container root."""
         return int(Path(f"/proc/{self.pid}/uid_map").read_text().split()[1])
 
     def path(self, path: str) -> str:
-        """A path of the container as the host reaches it."""
+        """Translate a container path to a host path."""
         return f"/proc/{self.pid}/root{path}"
 
     def plug(self, listen: str, connect: str, **more: str) -> None:
@@ -68,14 +68,14 @@ def shared_box(cluster: Cluster, image: bytes) -> Iterator[Box]:
 
 @pytest.fixture
 def box(shared_box: Box) -> Iterator[Box]:
-    """The container, without a proxy afterwards."""
+    """The shared container. Its proxy is removed afterwards."""
     yield shared_box
     shared_box.unplug()
     assert shared_box.processes() == []
 
 
 @pytest.mark.extension("proxy")
-def test_a_port_of_the_host_leads_to_the_container_while_it_runs(box: Box) -> None:
+def test_host_port_is_proxied_while_container_runs(box: Box) -> None:
     box.plug("tcp:127.0.0.1:8080", "tcp:127.0.0.1:80")
     with serve(box.inside, "tcp:127.0.0.1:80"):
         assert talk(box.outside, "tcp:127.0.0.1:8080", "hello") == "tcp:127.0.0.1:80 hello"
@@ -92,14 +92,14 @@ def test_a_port_of_the_host_leads_to_the_container_while_it_runs(box: Box) -> No
 
 
 @pytest.mark.extension("proxy")
-def test_a_port_of_the_container_leads_to_the_host(box: Box) -> None:
+def test_container_port_is_proxied_to_host(box: Box) -> None:
     box.plug("tcp:127.0.0.1:8080", "tcp:127.0.0.1:8090", bind="container")
     with serve(box.outside, "tcp:127.0.0.1:8090"):
         assert talk(box.inside, "tcp:127.0.0.1:8080", "hello") == "tcp:127.0.0.1:8090 hello"
 
 
 @pytest.mark.extension("proxy")
-def test_a_taken_port_and_wrong_words_are_refused(box: Box) -> None:
+def test_port_in_use_and_invalid_config_are_rejected(box: Box) -> None:
     with serve(box.outside, "tcp:127.0.0.1:8099"):
         words = "^Error when starting proxy device 'px' for container px: .*Address already in use"
         with pytest.raises(ApiError, match=words):
@@ -141,7 +141,7 @@ def test_a_taken_port_and_wrong_words_are_refused(box: Box) -> None:
 
 
 @pytest.mark.extension("proxy_tcp_udp_multi_port_handling")
-def test_ports_lead_by_position_or_all_to_one(box: Box) -> None:
+def test_port_ranges_map_by_position_or_to_one_port(box: Box) -> None:
     box.plug("tcp:127.0.0.1:8000-8001,8005", "tcp:127.0.0.1:9000,9002-9003")
     for outer, inner in ((8000, 9000), (8001, 9002), (8005, 9003)):
         with serve(box.inside, f"tcp:127.0.0.1:{inner}"):
@@ -154,13 +154,13 @@ def test_ports_lead_by_position_or_all_to_one(box: Box) -> None:
 
 
 @pytest.mark.extension("proxy_tcp_udp_multi_port_handling")
-def test_there_may_be_thousands_of_ports(box: Box) -> None:
+def test_proxy_handles_thousands_of_ports(box: Box) -> None:
     box.plug("tcp:127.0.0.1:20000-24999", "tcp:127.0.0.1:30000-34999")
     with serve(box.inside, "tcp:127.0.0.1:34999"):
         assert talk(box.outside, "tcp:127.0.0.1:24999", "x") == "tcp:127.0.0.1:34999 x"
 
 
-def test_an_address_that_is_away_for_one_datagram_ends_no_proxy(box: Box) -> None:
+def test_udp_proxy_survives_unreachable_target(box: Box) -> None:
     address, route = "203.0.113.7/32", [*box.inside, "ip", "route"]
     subprocess.run([*route, "add", "unreachable", address], check=True)
     box.plug("udp:127.0.0.1:8053", "udp:203.0.113.7:53")
@@ -180,11 +180,12 @@ sys.stdin.read()
 """
 
 
-def test_more_connections_than_descriptors_wait_for_their_turn(box: Box) -> None:
+def test_proxy_survives_descriptor_exhaustion(box: Box) -> None:
     box.plug("tcp:127.0.0.1:8080", "tcp:127.0.0.1:80")
     (note,) = (box.directory / "devices" / box.name).glob("proxy.*")
     limit = ["prlimit", "--nofile=1024:1024", "--pid", note.read_text().split()[0]]
-    subprocess.run(limit, check=True, user=65534, group=65534, extra_groups=[])  # As on a host that allows no more.
+    # Simulate a host with a low descriptor limit.
+    subprocess.run(limit, check=True, user=65534, group=65534, extra_groups=[])
     with serve(box.inside, "tcp:127.0.0.1:80"):
         crowd = [*box.outside, sys.executable, "-c", CROWD]
         with subprocess.Popen(crowd, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as clients:
@@ -195,7 +196,7 @@ def test_more_connections_than_descriptors_wait_for_their_turn(box: Box) -> None
         assert talk(box.outside, "tcp:127.0.0.1:8080", "after") == "tcp:127.0.0.1:80 after"
 
 
-def test_a_process_that_died_is_started_again_and_that_is_said(box: Box, cluster: Cluster, tmp_path: Path) -> None:
+def test_dead_proxy_is_restarted_and_logged(box: Box, cluster: Cluster, tmp_path: Path) -> None:
     box.plug(f"unix:{tmp_path}/s", "tcp:127.0.0.1:80")
     (note,) = (box.directory / "devices" / box.name).glob("proxy.*")
 
@@ -211,11 +212,11 @@ def test_a_process_that_died_is_started_again_and_that_is_said(box: Box, cluster
         os.kill(int(note.read_text().split()[0]), signal.SIGKILL)
         cluster[1].start().wait_ready()
         within(10, "another one of the next daemon", reached)
-    assert cluster[1].output().count("the process of a proxy has died and is started again") == 3
+    assert cluster[1].output().count("proxy process died, restarting it") == 3
 
 
 @pytest.mark.extension("proxy_udp")
-def test_datagrams_find_their_way_and_back(box: Box) -> None:
+def test_udp_is_proxied_both_ways(box: Box) -> None:
     box.plug("udp:127.0.0.1:8053", "udp:127.0.0.1:53")
     with serve(box.inside, "udp:127.0.0.1:53"):
         for words in ("one", "two"):
@@ -227,7 +228,7 @@ def test_datagrams_find_their_way_and_back(box: Box) -> None:
 
 
 @pytest.mark.extension("proxy_unix")
-def test_unix_sockets_of_both_kinds_and_their_descriptors(box: Box, tmp_path: Path) -> None:
+def test_unix_sockets_and_passed_descriptors_are_proxied(box: Box, tmp_path: Path) -> None:
     listen = str(tmp_path / "s")
     box.plug(f"unix:{listen}", "tcp:127.0.0.1:80")
     with serve(box.inside, "tcp:127.0.0.1:80"):
@@ -246,7 +247,7 @@ def test_unix_sockets_of_both_kinds_and_their_descriptors(box: Box, tmp_path: Pa
 
 
 @pytest.mark.extension("proxy_unix_dac_properties")
-def test_a_socket_file_has_the_owner_and_mode_that_it_is_given(box: Box, tmp_path: Path) -> None:
+def test_proxy_socket_has_configured_owner_and_mode(box: Box, tmp_path: Path) -> None:
     box.plug(f"unix:{tmp_path}/s", "tcp:127.0.0.1:80", uid="1000", gid="1001", mode="0640")
     found = (tmp_path / "s").stat()
     assert (found.st_uid, found.st_gid, found.st_mode & 0o777) == (1000, 1001, 0o640)
@@ -256,14 +257,14 @@ def test_a_socket_file_has_the_owner_and_mode_that_it_is_given(box: Box, tmp_pat
 
 
 @pytest.mark.extension("unix_priv_drop")
-def test_the_process_gives_up_its_rights(box: Box, directory: Path) -> None:
+def test_proxy_drops_privileges(box: Box, directory: Path) -> None:
     target = f"unix:{directory}/socket"
     with serve(box.outside, target):
         box.plug("tcp:127.0.0.1:8080", target, bind="container", security_uid="1000", security_gid="1000")
         assert talk(box.inside, "tcp:127.0.0.1:8080", "x") == f"{target}<1000> x"
 
 
-def test_a_proxy_goes_on_while_the_daemon_is_away_and_is_ended_by_the_next_one(box: Box, cluster: Cluster) -> None:
+def test_proxy_survives_daemon_restart_and_can_be_removed(box: Box, cluster: Cluster) -> None:
     box.plug("tcp:127.0.0.1:8080", "tcp:127.0.0.1:80")
     pid = box.pid
     cluster[1].kill()
@@ -278,7 +279,7 @@ def test_a_proxy_goes_on_while_the_daemon_is_away_and_is_ended_by_the_next_one(b
 
 
 @pytest.mark.extension("proxy_nat")
-def test_the_kernel_leads_connections_to_a_static_address(box: Box, cluster: Cluster) -> None:
+def test_nat_proxy_forwards_to_static_address(box: Box, cluster: Cluster) -> None:
     host, more = cluster[1].address.partition(":")[0], {"bind": "host", "nat": "true"}
     with pytest.raises(ApiError, match="^NIC IP doesn't match proxy target IP$"):
         box.plug(f"tcp:{host}:8100-8101", "tcp:10.95.0.50:80", **more)

@@ -50,7 +50,7 @@ def test_systemd_runs_confined(server: Daemon, guest: Bank) -> None:
     assert Path(f"/proc/{init}/attr/current").read_text().startswith("lxd-systemd_")
 
 
-def test_the_guest_creates_user_namespaces(guest: Bank) -> None:
+def test_guest_can_create_user_namespaces(guest: Bank) -> None:
     """AppArmor 4 denies them unless the profile names an older ABI."""
     nested = ("unshare", "--user", "--map-root-user", "--pid", "--fork", "--mount-proc")
     assert guest.run(*nested, "sh", "-c", "echo $$; cat /proc/self/uid_map").split() == ["1", "0", "0", "1"]
@@ -58,7 +58,7 @@ def test_the_guest_creates_user_namespaces(guest: Bank) -> None:
     assert guest.run(*service, "cat", "/proc/self/uid_map").split() == ["0", "0", "1"]
 
 
-def test_the_cpu_limits_apply(server: Daemon, guest: Bank) -> None:
+def test_cpu_limits_apply(server: Daemon, guest: Bank) -> None:
     assert guest.run("nproc") == "1\n"
     before = counter(server, "cpu", "cpu.stat", "nr_throttled")
     with_load = ("systemd-run", "--quiet", "--unit=load", "sh", "-c", "while :; do :; done")
@@ -67,7 +67,7 @@ def test_the_cpu_limits_apply(server: Daemon, guest: Bank) -> None:
     guest.run("systemctl", "stop", "load")
 
 
-def test_the_process_limit_applies(server: Daemon, guest: Bank) -> None:
+def test_process_limit_applies(server: Daemon, guest: Bank) -> None:
     forks = "for i in $(seq 100); do sleep 600 & done"
     guest.run("systemd-run", "--quiet", "--unit=forks", "--property=TasksMax=infinity", "sh", "-c", forks)
     # The shell exits at its first failed fork, and systemd then kills the rest of the unit.
@@ -75,7 +75,7 @@ def test_the_process_limit_applies(server: Daemon, guest: Bank) -> None:
     assert groups_of(server, "systemd").read("pids", "pids.max") == "100"
 
 
-def test_the_memory_limit_applies(server: Daemon, guest: Bank) -> None:
+def test_memory_limit_applies(server: Daemon, guest: Bank) -> None:
     hog = ("dd", "if=/dev/zero", "of=/dev/null", "bs=300M", "count=1")
     assert server.lxc("exec", "-T", "systemd", "--", *hog, check=False).returncode == 137
     assert counter(server, "memory", "memory.events", "oom_kill") > 0

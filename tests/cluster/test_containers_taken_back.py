@@ -1,4 +1,4 @@
-"""An update of a container that the host refuses, while something else is written about that container."""
+"""Rolling back a failed container update preserves concurrent changes."""
 
 import os
 import signal
@@ -36,8 +36,7 @@ cli.main()
 
 @pytest.fixture(scope="module")
 def refusing(directory: Path) -> Iterator[Daemon]:
-    """A server whose host takes three seconds to refuse an update. That a container has ended is not committed before
-    such an update, as if the quorum came back just then."""
+    """A server on which updates fail after three seconds. Stop reports commit only during such an update."""
     made = Cluster(directory / "r", 1, PREFIX + "r")
     made[1].program = [sys.executable, "-c", _REFUSING]
     try:
@@ -51,7 +50,7 @@ def refusing(directory: Path) -> Iterator[Daemon]:
 
 @contextmanager
 def _refused_update(server: Daemon, path: str) -> Iterator[None]:
-    """The block runs after an update is written, and before it is taken back."""
+    """Run the block between the commit of an update and its rollback."""
     with ThreadPoolExecutor() as threads:
         answer = threads.submit(server.patch, path, {"config": {"user.refused": "yes"}})
         within(10, "it is written", lambda: "user.refused" in server.get(path)["config"])
@@ -61,7 +60,7 @@ def _refused_update(server: Daemon, path: str) -> Iterator[None]:
     assert "user.refused" not in server.get(path)["config"]
 
 
-def test_a_change_of_the_root_volume_stays(refusing: Daemon) -> None:
+def test_rollback_keeps_concurrent_root_volume_change(refusing: Daemon) -> None:
     volume = "/1.0/storage-pools/default/volumes/container/kept"
     refusing.post("/1.0/containers", {"name": "kept", "source": {"type": "none"}})
     with _refused_update(refusing, "/1.0/containers/kept"):
@@ -70,21 +69,21 @@ def test_a_change_of_the_root_volume_stays(refusing: Daemon) -> None:
     assert (found["description"], found["config"].get("user.mine")) == ("meanwhile", "yes")
 
 
-def test_a_container_that_has_ended_stays_stopped(refusing: Daemon, image: bytes) -> None:
+def test_rollback_keeps_concurrent_stop_report(refusing: Daemon, image: bytes) -> None:
     path, fingerprint = "/1.0/containers/ended", refusing.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
     refusing.post("/1.0/containers", {"name": "ended", "source": {"type": "image", "fingerprint": fingerprint}})
     refusing.put(f"{path}/state", {"action": "start"})
     init = refusing.get(f"{path}/state")["pid"]
     assert init > 1
     os.kill(init, signal.SIGKILL)
-    within(10, "its report waits", lambda: "state not reported yet" in refusing.output())
+    within(10, "its report waits", lambda: "failed to record container state" in refusing.output())
     with _refused_update(refusing, path):
         pass
     found = refusing.get(path)
     assert (found["status"], found["config"]["volatile.last_state.power"]) == ("Stopped", "STOPPED")
 
 
-def test_the_new_name_of_a_custom_volume_stays(refusing: Daemon) -> None:
+def test_rollback_keeps_concurrent_custom_volume_rename(refusing: Daemon) -> None:
     path, volumes = "/1.0/containers/user", "/1.0/storage-pools/default/volumes"
     disk = {"type": "disk", "pool": "default", "source": "custom/before", "path": "/mnt"}
     refusing.post(volumes, {"name": "before", "type": "custom"})

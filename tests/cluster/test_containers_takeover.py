@@ -1,4 +1,4 @@
-"""A daemon takes over from one that was killed: what that had begun on the host, by schedules made by hand."""
+"""A restarted daemon completes or rolls back host-side work, interrupted at hand-picked points."""
 
 import fcntl
 import json
@@ -30,38 +30,38 @@ URL = "/1.0/containers/c1"
 
 @pytest.fixture
 def body(server: Daemon, fingerprint: str) -> Iterator[dict[str, Any]]:
-    """The request that makes a container `c1`, which is gone afterwards."""
+    """The request body that creates `c1`. The container is deleted afterwards."""
     yield {"name": "c1", "source": {"type": "image", "fingerprint": fingerprint}}
     server.lxc("delete", "--force", "c1", check=False)
 
 
 @pytest.fixture
 def box(server: Daemon, body: dict[str, Any]) -> Path:
-    """A container `c1` that runs; where the host keeps its notes."""
+    """Start the container `c1` and return the directory of its local state files."""
     server.post("/1.0/containers", body)
     change(server, "start")
     return server.directory / "devices/c1"
 
 
 def change(server: Daemon, action: str, **fields: Any) -> None:
-    """A transition of the container."""
+    """Request a state change of the container."""
     server.put(f"{URL}/state", {"action": action} | fields)
 
 
 def status(server: Daemon) -> str:
-    """How the container is."""
+    """Return the container's status."""
     found: str = server.get(URL)["status"]
     return found
 
 
 def restart(server: Daemon) -> None:
-    """kill -9, and another daemon."""
+    """Kill the daemon with SIGKILL and start it again."""
     server.kill()
     server.start().wait_ready()
 
 
 def tools(path: Path) -> list[int]:
-    """The processes that name a path in their command line."""
+    """List the processes whose command line contains a path."""
     found = []
     for entry in Path("/proc").glob("[0-9]*"):
         try:
@@ -73,7 +73,7 @@ def tools(path: Path) -> list[int]:
 
 
 def jailed(path: Path) -> list[int]:
-    """The processes of jails in which a directory is."""
+    """List the sandboxed processes that have a directory mounted."""
     found, device = [], path.parent.stat().st_dev
     on = f"{os.major(device)}:{os.minor(device)}"
     for entry in Path("/proc").glob("[0-9]*"):
@@ -86,7 +86,7 @@ def jailed(path: Path) -> list[int]:
     return found
 
 
-def test_a_tool_does_not_go_on_after_its_daemon(server: Daemon, body: dict[str, Any]) -> None:
+def test_external_command_does_not_outlive_daemon(server: Daemon, body: dict[str, Any]) -> None:
     large = server.ask("POST", "/1.0/images", unified(assemble(find_busybox(), padding=60)))["metadata"]
     body = body | {"source": {"type": "image", "fingerprint": large["fingerprint"]}}
     volume = server.directory / "storage-pools/default/containers/c1"
@@ -107,7 +107,7 @@ def test_a_tool_does_not_go_on_after_its_daemon(server: Daemon, body: dict[str, 
     server.delete(f"/1.0/images/{large['fingerprint']}")
 
 
-def test_a_start_that_was_cut_short_is_taken_back(server: Daemon, box: Path) -> None:
+def test_interrupted_start_is_rolled_back(server: Daemon, box: Path) -> None:
     server.patch(URL, {"config": {"boot.autostart": "false"}})
     (box / "starting").touch()
     restart(server)
@@ -120,7 +120,7 @@ def test_a_start_that_was_cut_short_is_taken_back(server: Daemon, box: Path) -> 
 
 @pytest.fixture
 def gate(server: Daemon, box: Path, tmp_path: Path) -> Callable[[str], tuple[Path, Path]]:
-    """Has the container wait in a hook of liblxc: (a file that is there once it waits, one that lets it go on)."""
+    """A function that installs a blocking liblxc hook and returns its `reached` and `release` files."""
 
     def make(hook: str) -> tuple[Path, Path]:
         script, begun, go = tmp_path / "hook", tmp_path / "begun", tmp_path / "go"
@@ -137,7 +137,7 @@ def gate(server: Daemon, box: Path, tmp_path: Path) -> Callable[[str], tuple[Pat
     return make
 
 
-def test_a_restart_that_was_cut_short_is_finished(server: Daemon, gate: Callable[[str], tuple[Path, Path]]) -> None:
+def test_interrupted_restart_is_completed(server: Daemon, gate: Callable[[str], tuple[Path, Path]]) -> None:
     begun, go = gate("pre-start")
     assert server.request("PUT", f"{URL}/state", {"action": "restart", "force": True})[0] == 202
     within(10, "it is about to start", begun.exists)
@@ -149,7 +149,7 @@ def test_a_restart_that_was_cut_short_is_finished(server: Daemon, gate: Callable
     within(unhurried(10), "it runs again", lambda: status(server) == "Running")
 
 
-def test_a_container_that_a_restore_has_stopped_starts_again(
+def test_container_stopped_by_interrupted_restore_is_restarted(
     server: Daemon, gate: Callable[[str], tuple[Path, Path]]
 ) -> None:
     server.post(f"{URL}/snapshots", {"name": "s"})
@@ -162,10 +162,10 @@ def test_a_container_that_a_restore_has_stopped_starts_again(
     within(10, "all of it has ended", lambda: not tools(begun.with_name("hook")))
     server.start().wait_ready()
     within(unhurried(10), "it runs again", lambda: status(server) == "Running")
-    assert server.get(URL)["config"]["user.a"] == "since"  # Its files had not been touched.
+    assert server.get(URL)["config"]["user.a"] == "since"  # The restore had not changed anything yet.
 
 
-def test_a_device_that_was_half_plugged_is_plugged(server: Daemon, box: Path) -> None:
+def test_interrupted_hotplug_is_completed(server: Daemon, box: Path) -> None:
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth1"}
     server.patch(URL, {"devices": {"eth1": nic}})
     server.kill()
@@ -180,7 +180,7 @@ def test_a_device_that_was_half_plugged_is_plugged(server: Daemon, box: Path) ->
 
 
 @pytest.mark.cgroup("pids")
-def test_a_limit_that_was_not_in_force_yet_comes_into_force(server: Daemon, box: Path) -> None:
+def test_unapplied_limit_is_applied_at_restart(server: Daemon, box: Path) -> None:
     server.patch(URL, {"config": {"limits.processes": "100"}})
     groups = groups_of(server, "c1")
     server.kill()
@@ -192,7 +192,7 @@ def test_a_limit_that_was_not_in_force_yet_comes_into_force(server: Daemon, box:
     within(unhurried(10), "it is in force", lambda: groups.read("pids", "pids.max") == "100")
 
 
-def test_a_container_that_was_frozen_to_be_copied_goes_on(server: Daemon, box: Path) -> None:
+def test_container_frozen_for_copy_is_thawed_at_restart(server: Daemon, box: Path) -> None:
     groups = groups_of(server, "c1")
     server.kill()
     groups.freeze(True)
@@ -200,7 +200,7 @@ def test_a_container_that_was_frozen_to_be_copied_goes_on(server: Daemon, box: P
     within(unhurried(5), "it goes on, and is known to", lambda: not groups.frozen and status(server) == "Running")
     change(server, "freeze")
     restart(server)
-    assert groups.frozen and status(server) == "Frozen"  # By its user.
+    assert groups.frozen and status(server) == "Frozen"  # A freeze by the user persists.
 
 
 _SLOW_GROUPS = """\
@@ -217,10 +217,10 @@ sys.addaudithook(wait)
 """
 
 
-def test_a_container_whose_groups_answer_late_goes_on(
+def test_container_is_thawed_despite_slow_cgroup_access(
     server: Daemon, box: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It stood still for a copy, which the daemon learns long after its start."""
+    """The container was frozen for a copy, which the daemon detects only after its startup."""
     groups, gate = groups_of(server, "c1"), tmp_path / "sitecustomize.py"
     pid = server.get(f"{URL}/state")["pid"]
     server.kill()
@@ -236,7 +236,7 @@ def test_a_container_whose_groups_answer_late_goes_on(
     assert server.get(f"{URL}/state")["pid"] == pid
 
 
-def test_files_of_an_image_that_no_document_speaks_of_are_gone(server: Daemon, fingerprint: str) -> None:
+def test_image_file_without_record_is_deleted_at_restart(server: Daemon, fingerprint: str) -> None:
     images, notes = server.directory / "images", Notes(server.directory / "notes")
     for name in (fingerprint, "ab" * 32):
         (images / name).touch()
@@ -248,9 +248,9 @@ def test_files_of_an_image_that_no_document_speaks_of_are_gone(server: Daemon, f
 
 @pytest.fixture
 def pool(server: Daemon) -> Iterator[Path]:
-    """A pool `over` on a file system whose owners the kernel cannot map."""
+    """The pool `over`, on a file system without ID-mapped mounts."""
     with unmappable(server.directory.parent) as mounted:
-        restart(server)  # It sees what is mounted now.
+        restart(server)  # The daemon sees the new mount only after a restart.
         source = mounted / "pool"
         server.post("/1.0/storage-pools", {"name": "over", "driver": "dir", "config": {"source": str(source)}})
         yield source
@@ -261,11 +261,11 @@ def pool(server: Daemon) -> Iterator[Path]:
 
 
 def owner(path: Path) -> int:
-    """The user on the disk."""
+    """Return the on-disk UID of a path."""
     return path.lstat().st_uid
 
 
-def test_a_shift_of_owners_that_was_cut_short_is_finished(server: Daemon, body: dict[str, Any], pool: Path) -> None:
+def test_interrupted_id_shift_is_completed(server: Daemon, body: dict[str, Any], pool: Path) -> None:
     root = {"type": "disk", "path": "/", "pool": "over"}
     server.post("/1.0/containers", body | {"devices": {"root": root}})
     rootfs, wanted = pool / "containers/c1/rootfs", server.get(URL)["config"]["volatile.idmap.next"]
@@ -283,8 +283,8 @@ def test_a_shift_of_owners_that_was_cut_short_is_finished(server: Daemon, body: 
 
 
 @pytest.mark.parametrize("kind", ["checkpoints", "volume-restores"])
-def test_a_fault_in_work_that_was_left_does_not_keep_the_daemon_away(server: Daemon, kind: str) -> None:
-    """Whatever nobody has foreseen would end each daemon. Here it is a note that cannot be read."""
+def test_corrupt_intent_record_does_not_prevent_startup(server: Daemon, kind: str) -> None:
+    """An unexpected error during recovery would otherwise crash the daemon at every start."""
     server.kill()
     (folder := server.directory / "notes" / kind).mkdir(exist_ok=True, parents=True)
     (folder / "damaged").write_bytes(b"\xc1")

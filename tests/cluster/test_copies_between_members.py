@@ -1,4 +1,4 @@
-"""A copy from one member to another, past somebody who has the cluster's key: a removed member has it."""
+"""A man in the middle who has the cluster key, as a removed member does, cannot alter a copy."""
 
 import subprocess
 import sys
@@ -46,7 +46,7 @@ trio.run(main)
 
 @contextmanager
 def intercepted(member: Daemon) -> Iterator[None]:
-    """New connections to a member pass somebody who changes a key in those that the cluster's key opens."""
+    """Redirect a member's new connections through a proxy that tampers with any it can decrypt."""
     host = host_of(member)
     argv = [*host.enter, sys.executable, "-c", _BETWEEN, host.address, str(member.directory)]
     chain = "chain way { type nat hook prerouting priority -100; tcp dport 8443 redirect to 8444; }"
@@ -60,7 +60,7 @@ def intercepted(member: Daemon) -> Iterator[None]:
             between.kill()
 
 
-def test_who_has_the_clusters_key_changes_no_copy(cluster: Cluster) -> None:
+def test_cluster_key_holder_cannot_tamper_with_copy(cluster: Cluster) -> None:
     image = cluster[1].ask("POST", "/1.0/images", unified(assemble(find_busybox())))["metadata"]["fingerprint"]
     first = {"name": "first", "source": {"type": "image", "fingerprint": image}, "config": {_HARMLESS: "true"}}
     cluster[1].post("/1.0/containers?target=m2", first)

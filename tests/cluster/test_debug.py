@@ -1,4 +1,4 @@
-"""The debug server: profiles of a daemon that works, as the tools of Go's programs read them."""
+"""The debug server, which serves profiles in Go's pprof format."""
 
 import gzip
 import shutil
@@ -15,7 +15,7 @@ ADDRESS = "127.0.0.1:8444"
 
 
 def fetch(server: Daemon, page: str) -> tuple[int, bytes]:
-    """(status, body) of a page; 0 when nobody listens."""
+    """Return the status and body of a debug page. The status is 0 if nothing listens."""
     assert server.host is not None
     url = f"http://{ADDRESS}/debug/pprof/{page}"
     done = subprocess.run(
@@ -26,7 +26,7 @@ def fetch(server: Daemon, page: str) -> tuple[int, bytes]:
 
 @pytest.fixture
 def debugged(server: Daemon) -> Iterator[Daemon]:
-    """A server with its debug server."""
+    """A server with `core.debug_address` set."""
     server.patch("/1.0", {"config": {"core.debug_address": ":8444"}})
     try:
         within(5, "it listens", lambda: fetch(server, "")[0] == 200)
@@ -36,7 +36,7 @@ def debugged(server: Daemon) -> Iterator[Daemon]:
 
 
 @pytest.mark.extension("pprof_http")
-def test_a_profile_tells_what_a_busy_daemon_does(debugged: Daemon, tmp_path: Path) -> None:
+def test_cpu_profile_shows_busy_handler(debugged: Daemon, tmp_path: Path) -> None:
     with ThreadPoolExecutor(1) as pool:
         profile = pool.submit(fetch, debugged, "profile?seconds=2")
         while not profile.done():
@@ -52,7 +52,7 @@ def test_a_profile_tells_what_a_busy_daemon_does(debugged: Daemon, tmp_path: Pat
         assert b"Type: cpu" in shown.stdout and b"list_profiles" in shown.stdout
 
 
-def test_the_other_pages_tell_of_memory_tasks_and_locks(debugged: Daemon) -> None:
+def test_heap_task_mutex_and_lag_pages(debugged: Daemon) -> None:
     assert b"inuse_space" in gzip.decompress(fetch(debugged, "heap?seconds=0.5")[1])
     status, tasks = fetch(debugged, "goroutine")
     assert status == 200 and b"Log._loop" in tasks
@@ -61,7 +61,7 @@ def test_the_other_pages_tell_of_memory_tasks_and_locks(debugged: Daemon) -> Non
     assert fetch(debugged, "profile?seconds=x")[0] == 400
 
 
-def test_it_is_closed_with_its_address_and_a_taken_one_is_refused(server: Daemon) -> None:
+def test_debug_address_toggles_listener_and_rejects_port_in_use(server: Daemon) -> None:
     assert fetch(server, "")[0] == 0
     taken = server.address
     with pytest.raises(ApiError, match=f"cannot listen on {taken}: Address already in use"):

@@ -1,4 +1,4 @@
-"""A part of a definition that takes longer than the leader's rounds for requests that have gone."""
+"""Slow and retried pool and network changes, which race with the leader's cleanup of abandoned ones."""
 
 import os
 import sys
@@ -20,7 +20,7 @@ cli.main()
 
 
 def _fail_late(directory: Path, *servers: Daemon) -> None:
-    """No pool on btrfs can be made by these servers, and their rounds are short."""
+    """Make mkfs.btrfs fail slowly on these servers and shorten their reconciliation interval."""
     tool = directory / "mkfs.btrfs"
     tool.write_text("#!/bin/sh\nsleep 2; echo the disk is broken >&2; exit 1\n")
     tool.chmod(0o755)
@@ -29,7 +29,7 @@ def _fail_late(directory: Path, *servers: Daemon) -> None:
         server.extra |= {"PATH": f"{directory}:{os.environ['PATH']}"}
 
 
-def test_a_pool_that_fails_late_is_not_called_created(directory: Path) -> None:
+def test_pool_that_fails_late_is_not_reported_as_created(directory: Path) -> None:
     server = Daemon(directory / "slow")
     _fail_late(directory, server)
     try:
@@ -42,7 +42,7 @@ def test_a_pool_that_fails_late_is_not_called_created(directory: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_pool_that_was_taken_back_while_its_member_was_cut_off_is_not_called_created(directory: Path) -> None:
+def test_pool_rolled_back_during_partition_is_not_reported_as_created(directory: Path) -> None:
     cluster = Cluster(directory / "cut", 3, PREFIX + "d")
     _fail_late(directory, *cluster.members)
     try:
@@ -56,19 +56,19 @@ def test_a_pool_that_was_taken_back_while_its_member_was_cut_off_is_not_called_c
             cluster.switch.cut(number)
             within(20, "it is taken back", lambda: "/1.0/storage-pools/p" not in leader.get("/1.0/storage-pools"))
             cluster.switch.heal(number)
-            with pytest.raises(ApiError, match="taken back"):
+            with pytest.raises(ApiError, match="was rolled back"):
                 answer.result()
     finally:
         cluster.stop()
 
 
 def _repeated(server: Daemon, method: str, path: str, body: object) -> list[int]:
-    """The statuses of a request, and of the same one again under its id."""
+    """Send a request twice with the same transaction ID and return both statuses."""
     id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
     return [server.request(method, path, body, id)[0] for _ in range(2)]
 
 
-def test_a_repeated_request_for_what_was_taken_back_is_no_success(server: Daemon) -> None:
+def test_retry_of_rolled_back_request_fails(server: Daemon) -> None:
     pool = {"name": "again", "driver": "dir"}
     assert _repeated(server, "POST", "/1.0/storage-pools", pool | {"config": {"source": "/proc/none"}}) == [500, 500]
     assert _repeated(server, "POST", "/1.0/storage-pools", pool) == [201, 200]
@@ -76,13 +76,13 @@ def test_a_repeated_request_for_what_was_taken_back_is_no_success(server: Daemon
     config = {"ipv4.address": "10.97.0.1/24", "ipv6.address": "none", "raw.dnsmasq": "no-such-option"}
     network = {"name": "again0", "config": config}
     id = {"X-LXD-Node-Transaction": server.get("/internal/transaction")}
-    for words in ("bad option", "taken back"):
+    for words in ("bad option", "was rolled back"):
         within(10, "no such bridge is there", lambda: "/1.0/networks/again0" not in server.get("/1.0/networks"))
         with pytest.raises(ApiError, match=words):
             server.ask("POST", "/1.0/networks", network, id)
 
 
-def test_a_repeated_change_does_not_undo_a_later_one(server: Daemon) -> None:
+def test_retried_update_does_not_undo_later_update(server: Daemon) -> None:
     server.post("/1.0/networks", {"name": "twice0", "config": {"ipv4.address": "none", "ipv6.address": "none"}})
     found = []
     for path, key in ("/1.0/networks/twice0", "user.by"), ("/1.0", "core.https_allowed_origin"):
@@ -109,8 +109,8 @@ cli.main()
 
 
 @pytest.mark.slow
-def test_a_change_that_its_member_cannot_finish_is_told_as_begun(directory: Path) -> None:
-    """It was told that nothing was changed, or to repeat it under the id of its last step, which made it once more."""
+def test_unfinished_update_is_reported_as_begun(directory: Path) -> None:
+    """Regression: the error must not claim that nothing changed, nor suggest a retry that applies it twice."""
     cluster, path = Cluster(directory / "end", 3, PREFIX + "e"), "/1.0/networks/lxdbr0"
     cluster[1].program = [sys.executable, "-c", _BUSY]
     try:
@@ -123,6 +123,6 @@ def test_a_change_that_its_member_cannot_finish_is_told_as_begun(directory: Path
             with pytest.raises(ApiError) as told:
                 answer.result()
         assert cluster[2].get(path)["config"]["dns.domain"] == "slow"
-        assert "was begun" in str(told.value) and "X-LXD-Node-Transaction" not in str(told.value)
+        assert "has started" in str(told.value) and "X-LXD-Node-Transaction" not in str(told.value)
     finally:
         cluster.stop()

@@ -1,4 +1,4 @@
-"""`scripts/run`, as who tries lxd-node for the first time uses it: a cluster that comes back as it was left."""
+"""The demo cluster of `scripts/run`."""
 
 import os
 import re
@@ -23,7 +23,7 @@ def demo(directory: Path, *options: str) -> str:
     return done.stdout
 
 
-def test_a_cluster_comes_back_with_its_containers(directory: Path) -> None:
+def test_demo_cluster_restarts_with_its_containers(directory: Path) -> None:
     place = directory / "demo"
     bystander = subprocess.Popen(["sleep", "300"], env={**os.environ, "LXD_DIR": str(place / "m1")})
     try:

@@ -1,4 +1,4 @@
-"""Changes that are in doubt on a leader that is cut off, while the others go on."""
+"""In-doubt transactions on a partitioned leader, while the rest of the cluster continues."""
 
 import sys
 import time
@@ -20,7 +20,7 @@ _OTHER = {"name": "other", "driver": "dir"}
 
 @pytest.fixture
 def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """Three members with two pools, whose transactions can be held up."""
+    """Three members with two pools, whose transactions can be paused."""
     made = Cluster(directory / tmp_path.name[-8:], 3, PREFIX + "u")
     for member in made.members:
         member.program = [sys.executable, "-c", _PROGRAM]
@@ -31,7 +31,7 @@ def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
         made.stop()
 
 
-def test_a_deletion_that_was_in_doubt_spares_the_next_pool_of_that_name(three: Cluster) -> None:
+def test_in_doubt_delete_spares_new_pool_with_same_name(three: Cluster) -> None:
     member = Scene(three, "").member
     number, other = three.members.index(member) + 1, next(one for one in three.members if one is not member)
     flag = Path(f"{member.directory}.hold")
@@ -42,12 +42,12 @@ def test_a_deletion_that_was_in_doubt_spares_the_next_pool_of_that_name(three: C
     within(20, "they delete it", lambda: other.delete(f"{_POOLS}/other") or True)
     other.post(_POOLS, _OTHER)
     three.switch.heal(number)
-    within(30, "its work has ended", lambda: any(words in member.output() for words in ("stood on", "was answered")))
+    within(30, "its work has ended", lambda: any(words in member.output() for words in ("stood on", "response was")))
     assert f"{_POOLS}/other" in other.get(_POOLS)
 
 
-def test_who_leaves_keeps_a_volume_whose_move_was_in_doubt(three: Cluster) -> None:
-    """Its own log has the change that gives up the original."""
+def test_leaving_member_keeps_volume_with_in_doubt_move(three: Cluster) -> None:
+    """The member's own log contains the transaction that drops the original volume."""
     scene = Scene(three, "")
     member = scene.member
     number, other = three.members.index(member) + 1, next(one for one in three.members if one is not member)

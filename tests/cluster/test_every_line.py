@@ -1,4 +1,4 @@
-"""Work in which somebody dies at a line: a few of all deaths (`scripts/every-line` takes each)."""
+"""A sample of the crash points that `scripts/every-line` covers exhaustively."""
 
 from functools import partial
 
@@ -11,22 +11,22 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.timeout(900)
-def test_whoever_dies_during_a_join_or_a_removal_all_lists_agree_and_the_same_command_succeeds() -> None:
+def test_join_and_removal_can_be_retried_after_crash() -> None:
     report = every_line(every_join.founded, first=17, step=151, tries=1)
     assert list(report.failed.values()) == []
     assert len(report.reached) >= 3, f"not reached: {report.missed}"
 
 
 @pytest.mark.timeout(900)
-def test_a_daemon_that_dies_in_an_operation_leaves_all_as_before_or_as_after_it() -> None:
+def test_device_hotplug_is_atomic_under_crash() -> None:
     report = every_line(partial(every_container.founded, ["plug"]), first=70, step=200, tries=1)
     assert list(report.failed.values()) == []
     assert len(report.reached) >= 1, f"not reached: {report.missed}"
 
 
 @pytest.mark.timeout(900)
-def test_a_daemon_that_dies_in_a_change_of_a_volume_leaves_what_it_shows() -> None:
-    """One volume and not two, and the limit that the document says."""
+def test_volume_change_is_consistent_after_crash() -> None:
+    """Exactly one volume remains, and its quota matches the record."""
     works = ["volume change", "volume change of the pool", "resize"]
     files = ["node/storage/volumes.py", "node/containers/lifecycle.py", "node/containers/data.py"]
     report = every_line(partial(every_container.founded, works, "btrfs"), first=3, step=9, tries=1, folders=files)

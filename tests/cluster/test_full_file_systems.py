@@ -1,4 +1,4 @@
-"""State directories on real file systems that are full: each refuses other things than tmpfs does."""
+"""State directories on full ext4, XFS and btrfs file systems, which fail differently from tmpfs."""
 
 import os
 import signal
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(params=["ext4", "xfs", "btrfs"])
 def small(directory: Path, request: pytest.FixtureRequest) -> Iterator[Daemon]:
-    """A server whose state directory is a file system of its own."""
+    """A server whose state directory is a separate small file system."""
     daemon, file = Daemon(directory / request.param), directory / f"{request.param}.img"
     daemon.directory.mkdir(exist_ok=True)
     run("truncate", "--size=300M", str(file))
@@ -32,7 +32,7 @@ def small(directory: Path, request: pytest.FixtureRequest) -> Iterator[Daemon]:
 
 
 def fill(member: Daemon) -> None:
-    """Leaves no room. A sync gives back what was reserved for writes that are not yet on the disk."""
+    """Fill the file system. Repeats after each fsync, which releases delayed-allocation reserves."""
     with open(member.directory / "ballast", "ab", buffering=0) as file:
         for size in (1 << 20, 4096, 4096):
             with suppress(OSError):
@@ -48,7 +48,7 @@ def launch(member: Daemon, image: bytes) -> None:
     member.lxc("launch", member.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"], "c1")
 
 
-def test_a_server_starts_on_a_full_file_system_and_stops_a_container(small: Daemon, image: bytes) -> None:
+def test_server_starts_and_stops_container_on_full_disk(small: Daemon, image: bytes) -> None:
     launch(small, image)
     small.end()
     fill(small)
@@ -58,19 +58,19 @@ def test_a_server_starts_on_a_full_file_system_and_stops_a_container(small: Daem
 
 
 @pytest.mark.parametrize("small", ["ext4", "xfs"], indirect=True)
-def test_a_full_file_system_is_known_before_a_change_is_on_its_way(small: Daemon) -> None:
-    """ext4 calls blocks free that it gives to nobody."""
+def test_full_disk_is_detected_before_change_is_proposed(small: Daemon) -> None:
+    """ext4 reports free blocks that it never allocates."""
     fill(small)
     with pytest.raises(ApiError, match="disk of this member is full"):
         small.post("/1.0/profiles", {"name": "refused", "description": "x" * 20_000})
-    assert b"no room for the store" in small.command("cluster", "status").stdout
+    assert b"too full for the database" in small.command("cluster", "status").stdout
     (small.directory / "ballast").unlink()
-    within(10, "it has room", lambda: b"no room" not in small.command("cluster", "status").stdout)
+    within(10, "it has room", lambda: b"too full" not in small.command("cluster", "status").stdout)
 
 
 @pytest.mark.parametrize("small", ["ext4", "xfs"], indirect=True)
-def test_the_history_makes_room_for_a_change_that_was_refused(small: Daemon) -> None:
-    """The journal is not written then, and so does not find that the disk is full."""
+def test_history_is_pruned_to_free_space_for_rejected_change(small: Daemon) -> None:
+    """A rejected change never reaches the Raft log, so no failed log write triggers the pruning."""
     for number in range(60):
         small.put("/1.0/profiles/default", {"description": f"{number:100000}"})
     within(5, "there is an older half", lambda: len(list(small.directory.glob("raft/history-*"))) > 1)
@@ -78,13 +78,13 @@ def test_the_history_makes_room_for_a_change_that_was_refused(small: Daemon) -> 
     within(10, "it is taken", lambda: not small.post("/1.0/profiles", {"name": "new"}))
 
 
-def test_a_container_that_was_stopped_on_a_full_file_system_stays_so(small: Daemon, image: bytes) -> None:
+def test_container_stopped_on_full_disk_stays_stopped(small: Daemon, image: bytes) -> None:
     launch(small, image)
     state = "/1.0/containers/c1/state"
-    for note in ("plugged", "applied"):  # The stop frees no room, as when somebody takes all that there is.
+    for note in ("plugged", "applied"):  # Hard links keep the stop from freeing space.
         (small.directory / note).hardlink_to(small.directory / "devices/c1" / note)
     fill(small)
-    with pytest.raises(ApiError):  # The last block of the journal has room for some changes.
+    with pytest.raises(ApiError):  # The last block of the Raft log still fits a few changes.
         for number in range(1000):
             small.post("/1.0/profiles", {"name": f"p{number}"})
     fill(small)
@@ -95,7 +95,7 @@ def test_a_container_that_was_stopped_on_a_full_file_system_stays_so(small: Daem
     within(10, "the stop is reported", lambda: power(small) == "STOPPED")
     assert small.get(state)["status"] == "Stopped"
 
-    small.put(state, {"action": "start"})  # From now on it starts with the daemon again.
+    small.put(state, {"action": "start"})  # This enables the autostart again.
     init = small.get(state)["pid"]
     small.kill()
     os.kill(init, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""The history of three members: who changed what, replayed from any index on any member, over crashes and absences."""
+"""The change history and event replay, on any member and across crashes and downtime."""
 
 import json
 import re
@@ -20,23 +20,23 @@ pytestmark = pytest.mark.slow
 
 
 def history(member: Daemon, *options: str) -> list[dict[str, Any]]:
-    """What `lxd-node history` prints on a member."""
+    """Return the rows of `lxd-node history` on a member."""
     return list(json.loads(member.command("history", "--format", "json", *options).stdout))
 
 
 def newest(member: Daemon) -> int:
-    """The index that a member has applied."""
+    """Return a member's applied Raft index."""
     return int(member.get("/internal/cluster/digest")["index"])
 
 
 def of_profile(rows: list[dict[str, Any]]) -> list[tuple[Any, Any]]:
-    """The documents of a profile before and after each change of it."""
+    """Return the profile records before and after each change."""
     changes = [change for row in rows for change in row["changes"]]
     return [(one["before"], one["after"]) for one in changes if one["key"].startswith("profiles/")]
 
 
 def listen(member: Daemon, since: str, count: int) -> list[dict[str, Any]]:
-    """The first lifecycle events (and gaps) that followed an event, as a client gets them."""
+    """Return the first `count` lifecycle events or gaps after the event `since`."""
 
     async def run() -> list[dict[str, Any]]:
         stream: Any = await trio.open_unix_socket(str(member.socket))
@@ -54,7 +54,7 @@ def listen(member: Daemon, since: str, count: int) -> list[dict[str, Any]]:
 
 @contextmanager
 def updates(member: Daemon, name: str, count: int) -> Iterator[None]:
-    """Meanwhile a container is changed `count` times."""
+    """Update a container `count` times in the background during the block."""
 
     def run() -> None:
         for number in range(count):
@@ -68,7 +68,7 @@ def updates(member: Daemon, name: str, count: int) -> Iterator[None]:
         running.join()
 
 
-def test_who_asked_is_told_with_what_was_and_what_is(cluster: Cluster) -> None:
+def test_history_shows_requestor_and_old_and_new_values(cluster: Cluster) -> None:
     first, second = cluster[1], cluster[2]
     first.post("/1.0/profiles", {"name": "web", "config": {"user.a": "1"}})
     second.put("/1.0/profiles/web", {"config": {"user.a": "2"}, "description": "changed"})
@@ -86,7 +86,7 @@ def test_who_asked_is_told_with_what_was_and_what_is(cluster: Cluster) -> None:
     assert len(history(first, "--object", "/1.0/profiles/web", "--limit", "1")) == 1
 
 
-def test_who_has_stopped_a_container_is_told(cluster: Cluster, cluster_fingerprint: str) -> None:
+def test_history_shows_who_stopped_container(cluster: Cluster, cluster_fingerprint: str) -> None:
     url, source = "/1.0/containers/ended", {"type": "image", "fingerprint": cluster_fingerprint}
     cluster[1].post("/1.0/containers?target=m1", {"name": "ended", "source": source})
     try:
@@ -100,12 +100,12 @@ def test_who_has_stopped_a_container_is_told(cluster: Cluster, cluster_fingerpri
         assert ("unix:0", "start container ended") in rows and ("unix:0", "stop container ended") in rows
         own = history(cluster[3], "--since", str(since))
         assert ("member:1", "container ended is stopped") in [(row["author"], row["request"]) for row in own]
-        assert "container has ended by itself" in cluster[1].output()
+        assert "container stopped by itself" in cluster[1].output()
     finally:
         cluster[1].lxc("delete", "--force", "ended")
 
 
-def test_the_author_of_a_request_that_was_passed_on_is_its_client(cluster: Cluster, tmp_path: Path) -> None:
+def test_forwarded_request_is_attributed_to_client(cluster: Cluster, tmp_path: Path) -> None:
     pair, url = make(), f"https://{cluster[1].address}/1.0"
     (tmp_path / "crt").write_text(pair.certificate)
     (tmp_path / "key").write_text(pair.key)
@@ -126,7 +126,7 @@ def test_the_author_of_a_request_that_was_passed_on_is_its_client(cluster: Clust
     assert history(cluster[2], "--author", author, "--limit", "5")
 
 
-def test_secrets_are_never_shown(cluster: Cluster) -> None:
+def test_history_and_dump_hide_secrets(cluster: Cluster) -> None:
     before = newest(cluster[1])
     cluster[1].patch("/1.0", {"config": {"core.trust_password": "very secret", "maas.api.key": "a:b:c"}})
     shown = cluster[2].command("history", "--since", str(before), "--diff").stdout.decode()
@@ -141,7 +141,7 @@ def test_secrets_are_never_shown(cluster: Cluster) -> None:
     assert cluster[1].request("GET", "/internal/history/chunks?after=1&until=9")[0] == 403
 
 
-def test_events_are_replayed_through_another_member_while_writes_go_on(cluster: Cluster) -> None:
+def test_events_replay_through_another_member_during_writes(cluster: Cluster) -> None:
     cluster[1].post("/1.0/containers", {"name": "steps", "source": {"type": "none"}})
     since = newest(cluster[1])
     with updates(cluster[1], "steps", 150):
@@ -165,7 +165,7 @@ def test_events_are_replayed_through_another_member_while_writes_go_on(cluster: 
     assert status == 400 and b"yesterday" in data
 
 
-def test_nothing_is_missing_after_all_were_killed(cluster: Cluster) -> None:
+def test_history_is_complete_after_all_members_crash(cluster: Cluster) -> None:
     cluster[1].post("/1.0/profiles", {"name": "before-the-kill"})
     for number in range(20):
         cluster[1].put("/1.0/profiles/before-the-kill", {"description": str(number)})
@@ -190,13 +190,13 @@ def history_of_files(member: Daemon, *options: str) -> list[dict[str, Any]]:
     return list(json.loads(member.command("store", "history", "--format", "json", *options).stdout))
 
 
-def test_a_member_that_was_away_learns_what_it_missed(cluster: Cluster) -> None:
+def test_returning_member_backfills_history(cluster: Cluster) -> None:
     cluster[1].post("/1.0/containers", {"name": "away", "source": {"type": "none"}})
     within(10, "all have it", lambda: newest(cluster[3]) >= newest(cluster[1]))
     since = newest(cluster[3])
     cluster[3].kill()
     cluster[1].post("/1.0/profiles", {"name": "large"})
-    for number in range(50):  # more than the trail of the log behind a snapshot
+    for number in range(50):  # More than the Raft log retains after a snapshot.
         cluster[1].put("/1.0/profiles/large", {"config": {"user.large": f"{number} " + "x" * 200_000}})
         cluster[1].patch("/1.0/containers/away", {"config": {"user.step": str(number)}})
     cluster[3].start().wait_ready(30)
@@ -204,14 +204,14 @@ def test_a_member_that_was_away_learns_what_it_missed(cluster: Cluster) -> None:
     events = listen(cluster[3], str(since), 50)
     assert {event["type"] for event in events} == {"lifecycle"}
     assert [event["id"] for event in events] == [event["id"] for event in listen(cluster[2], str(since), 50)]
-    assert "what was missing in the history is here now" in cluster[3].output()
+    assert "fetched missing history from a member" in cluster[3].output()
     rows = history(cluster[3], "--since", str(since))
     assert not [row for row in rows if "gap" in row]
     assert rows == history(cluster[1], "--since", str(since), "--until", str(rows[-1]["index"]))
     assert {after for _before, after in of_profile(rows)[1:]} == {"(200060 bytes)", "(200061 bytes)"}
 
 
-def test_what_is_too_old_is_forgotten(cluster: Cluster) -> None:
+def test_old_history_expires(cluster: Cluster) -> None:
     old = {member.name: _files(member) for member in cluster.members}
     assert all(old.values())
     cluster[1].patch("/1.0", {"config": {"cluster.history_days": "0"}})
@@ -233,7 +233,7 @@ def _files(member: Daemon) -> set[Path]:
     return set((member.directory / "raft").glob("history-*"))
 
 
-def test_history_of_deleted_objects_names_who_deleted_them(cluster: Cluster, cluster_fingerprint: str) -> None:
+def test_history_shows_who_deleted_object(cluster: Cluster, cluster_fingerprint: str) -> None:
     member = cluster[2]
     member.lxc("init", cluster_fingerprint, "gone", "--target", "m1")
     member.lxc("storage", "volume", "create", "default", "gone", "--target", "m1")

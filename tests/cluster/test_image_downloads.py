@@ -1,5 +1,4 @@
-"""Images of plain files, by simplestreams, direct and url (spec/images.md 3, 4 and 8), and downloads that break or are
-given up."""
+"""Image downloads by simplestreams, direct and URL, including failed, cancelled and malicious ones."""
 
 import hashlib
 import json
@@ -22,8 +21,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
-    """A server, in whose namespace there is a `site`, and a cluster of two. Its first member trusts the site's
-    certificate as its system's; nobody else does."""
+    """A host for `site` and a two-member cluster. Only its first member trusts the site's certificate."""
     servers = Cluster(directory / "i", 3, PREFIX + "i", "10.97.0")
     servers[2].extra["SSL_CERT_FILE"] = str(directory / "site/web.crt")
     with downloading(servers, storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE]) as made:
@@ -39,13 +37,13 @@ def member(cluster: Cluster) -> Iterator[Daemon]:
 
 @pytest.fixture
 def site(cluster: Cluster, directory: Path) -> Iterator[web.Web]:
-    """Plain files over TLS."""
+    """An HTTPS file server."""
     with web.serve(host_of(cluster[1]), directory / "site") as made:
         yield made
 
 
 @pytest.mark.parametrize(("kind", "name"), [("squashfs", "bb"), ("root.tar.xz", "bb/3.8/amd64")])
-def test_simplestreams(site: web.Web, member: Daemon, kind: str, name: str) -> None:
+def test_simplestreams_image_is_downloaded(site: web.Web, member: Daemon, kind: str, name: str) -> None:
     streams = Streams(site, f"/{kind}", kind)
     done = member.post(IMAGES, {"source": streams.source(alias=name)})
     assert done["metadata"]["fingerprint"] == streams.fingerprint
@@ -61,7 +59,7 @@ def test_simplestreams(site: web.Web, member: Daemon, kind: str, name: str) -> N
     assert (member.directory / "containers/streamed/rootfs/bin/busybox").exists()
 
 
-def test_lists_are_asked_for_once_an_hour_and_names_may_be_beginnings(site: web.Web, member: Daemon) -> None:
+def test_index_is_cached_and_fingerprint_prefix_matches(site: web.Web, member: Daemon) -> None:
     streams = Streams(site, "/hour")
     with pytest.raises(ApiError, match="^The requested image couldn't be found.$"):
         member.post(IMAGES, {"source": streams.source(alias="nobody")})
@@ -71,9 +69,8 @@ def test_lists_are_asked_for_once_an_hour_and_names_may_be_beginnings(site: web.
         member.post(IMAGES, {"source": {**streams.source(alias="bb"), "server": f"{site.url}/none"}})
 
 
-def test_no_server_updates_what_was_copied_from_another_one(site: web.Web, member: Daemon) -> None:
-    """The names that an image has here go to the next one of its server: who lists what another server has could get
-    them."""
+def test_other_server_cannot_become_update_source(site: web.Web, member: Daemon) -> None:
+    """Aliases follow an image's updates, so a server that lists another's image could hijack them."""
     honest, evil = Streams(site, "/honest"), Streams(site, "/evil")
     path = f"{IMAGES}/{honest.fingerprint}"
     copied = {"auto_update": True, "aliases": [{"name": "trusted"}]}
@@ -88,66 +85,66 @@ def test_no_server_updates_what_was_copied_from_another_one(site: web.Web, membe
     assert member.get(path)["update_source"]["server"] == honest.url
 
 
-def test_no_copy_switches_on_the_updates_from_another_server(site: web.Web, member: Daemon) -> None:
-    """Evil has only once given what Honest has. It was asked for the next image, and that got the name."""
+def test_copy_cannot_enable_updates_from_another_server(site: web.Web, member: Daemon) -> None:
+    """Regression: a server that merely supplied the image first could take over its alias by an update."""
     honest, evil = Streams(site, "/honest"), Streams(site, "/evil")
     member.post(IMAGES, {"source": evil.source(alias="bb")})
-    with pytest.raises(ApiError, match=f"is here already, .* from {evil.url}"):
+    with pytest.raises(ApiError, match=f"already exists and .* from {evil.url}"):
         member.post(IMAGES, {"source": honest.source(alias="bb"), "auto_update": True, "aliases": [{"name": "base"}]})
     assert not member.get(f"{IMAGES}/{honest.fingerprint}")["auto_update"]
 
 
-def test_no_refresh_asks_a_server_that_has_only_given_the_image_first(site: web.Web, member: Daemon) -> None:
+def test_copy_from_second_server_clears_update_source(site: web.Web, member: Daemon) -> None:
     honest, evil = Streams(site, "/honest"), Streams(site, "/evil")
     member.post(IMAGES, {"source": evil.source(alias="bb")})
     member.post(IMAGES, {"source": honest.source(alias="bb"), "aliases": [{"name": "base"}]})
     assert "update_source" not in member.get(f"{IMAGES}/{honest.fingerprint}")
 
 
-def test_no_server_has_a_private_image_published_by_naming_it(site: web.Web, member: Daemon) -> None:
-    """It need not have the image for that, only its fingerprint."""
+def test_server_cannot_publish_private_image_by_listing_it(site: web.Web, member: Daemon) -> None:
+    """The server would need only the fingerprint, not the image."""
     own, evil = Streams(site, "/own"), Streams(site, "/evil")
     member.post(IMAGES, {"source": own.source(alias="bb")})
-    with pytest.raises(ApiError, match="is here already, and private"):
+    with pytest.raises(ApiError, match="already exists and is private"):
         member.post(IMAGES, {"source": evil.source(alias="bb"), "public": True})
     assert not member.get(f"{IMAGES}/{own.fingerprint}")["public"]
 
 
-def test_nor_by_having_become_the_source_of_a_cached_one(site: web.Web, member: Daemon) -> None:
+def test_server_cannot_publish_private_image_via_cached_source(site: web.Web, member: Daemon) -> None:
     own, evil = Streams(site, "/own"), Streams(site, "/evil")
     member.post(CONTAINERS, {"name": "cached", "source": own.source(alias="bb")})
     member.post(IMAGES, {"source": evil.source(alias="bb")})
-    with pytest.raises(ApiError, match="is here already, and private"):
+    with pytest.raises(ApiError, match="already exists and is private"):
         member.post(IMAGES, {"source": evil.source(alias="bb"), "public": True})
 
 
-def test_no_url_has_a_private_image_published_by_its_headers(site: web.Web, member: Daemon) -> None:
-    """They say the fingerprint, and the server too: also the one from which the image has come."""
+def test_url_headers_cannot_publish_private_image(site: web.Web, member: Daemon) -> None:
+    """The headers can name both the fingerprint and the image's original server."""
     fingerprint = hashlib.sha256(another(3)).hexdigest()
     site.files |= {"/own": b"", "/evil": b"", "/file": another(3)}
     site.headers["/own"] = site.headers["/evil"] = {"LXD-Image-Hash": fingerprint, "LXD-Image-URL": f"{site.url}/file"}
     member.post(IMAGES, {"source": {"type": "url", "url": f"{site.url}/own"}})
-    with pytest.raises(ApiError, match="is here already, and private"):
+    with pytest.raises(ApiError, match="already exists and is private"):
         member.post(IMAGES, {"source": {"type": "url", "url": f"{site.url}/evil"}, "public": True})
     assert not member.get(f"{IMAGES}/{fingerprint}")["public"]
 
 
-def test_no_update_hands_a_name_to_another_server(site: web.Web, member: Daemon) -> None:
-    """Evil has been quicker with the next image of Honest, whose old one has come with a container."""
+def test_update_does_not_hand_alias_to_another_server(site: web.Web, member: Daemon) -> None:
+    """A malicious server supplies the next version of a cached image before its real server does."""
     old, evil, pinned = Streams(site, "/slower"), Streams(site, "/quicker", seed=2), site.pair.certificate
     member.post(CONTAINERS, {"name": "first", "source": old.source(alias="bb", certificate=pinned)})
     member.post(f"{IMAGES}/aliases", {"name": "base", "target": old.fingerprint})
     member.post(IMAGES, {"source": evil.source(alias="bb", certificate=pinned), "auto_update": True})
     Streams(site, "/slower", seed=2)
-    member.kill()  # It forgets the lists.
+    member.kill()  # This drops the cached indexes.
     member.start().wait_ready()
-    with suppress(ApiError):  # The leader may have been first.
+    with suppress(ApiError):  # The leader may have refreshed it already.
         member.post(f"{IMAGES}/{old.fingerprint}/refresh", {})
     named = member.get(f"{IMAGES}/aliases/base")["target"]
     assert member.get(f"{IMAGES}/{named}")["update_source"]["server"] == old.url
 
 
-def test_what_a_server_says_of_an_image_does_not_keep_others_from_using_it(site: web.Web, member: Daemon) -> None:
+def test_false_server_metadata_does_not_poison_cached_image(site: web.Web, member: Daemon) -> None:
     honest, evil = Streams(site, "/honest"), Streams(site, "/evil")
     lists, pinned = "/evil/streams/v1/images.json", site.pair.certificate
     site.files[lists] = site.files[lists].replace(b'"amd64"', b'"s390x"')
@@ -158,8 +155,8 @@ def test_what_a_server_says_of_an_image_does_not_keep_others_from_using_it(site:
 
 
 @pytest.mark.parametrize("cut", ["not at all", "at the end", "late"])
-def test_no_server_spoils_an_image_by_where_it_cuts_it(site: web.Web, member: Daemon, cut: str) -> None:
-    """A fingerprint does not say where the first half ends, and who asks another server for it gets what is here."""
+def test_server_cannot_poison_split_image_by_moving_boundary(site: web.Web, member: Daemon, cut: str) -> None:
+    """The fingerprint does not cover the boundary between metadata and rootfs, and the cache is shared."""
     honest, pinned = Streams(site, "/honest", "root.tar.xz"), site.pair.certificate
     first, second = (site.files[path] for path in honest.paths)
     whole = first + second
@@ -176,12 +173,12 @@ def test_no_server_spoils_an_image_by_where_it_cuts_it(site: web.Web, member: Da
     )
     evil = {"type": "image", "protocol": "lxd", "server": site.url, "certificate": pinned, "alias": honest.fingerprint}
     # Whether tar already notices the cut while it reads the metadata depends on where this host's image has "BZ".
-    with pytest.raises(ApiError, match="missing a rootfs|not whole|unexpected end of file"):
+    with pytest.raises(ApiError, match="missing a rootfs|split image is incomplete|unexpected end of file"):
         member.post(CONTAINERS, {"name": "first", "source": evil})
     member.post(CONTAINERS, {"name": "second", "source": honest.source(alias="bb", certificate=pinned)})
 
 
-def test_an_image_does_not_wait_for_a_slow_server_that_has_it_too(site: web.Web, member: Daemon) -> None:
+def test_download_does_not_wait_for_slow_server_with_same_image(site: web.Web, member: Daemon) -> None:
     slow, healthy = Streams(site, "/slow"), Streams(site, "/healthy")
     site.held = {slow.paths[1]}
     waiting = begun(member, IMAGES, {"source": slow.source(alias="bb")})
@@ -192,12 +189,12 @@ def test_an_image_does_not_wait_for_a_slow_server_that_has_it_too(site: web.Web,
     assert member.get(f"{waiting}/wait")["status"] == "Success"
 
 
-def test_a_slow_server_does_not_hold_up_the_updates_from_others(site: web.Web, member: Daemon) -> None:
+def test_slow_server_does_not_block_updates_from_others(site: web.Web, member: Daemon) -> None:
     pinned = site.pair.certificate  # Any member may have to do it.
     olds = [Streams(site, "/a", seed=1), Streams(site, "/b", seed=2)]
     for old in olds:
         member.post(IMAGES, {"source": old.source(alias="bb", certificate=pinned), "auto_update": True})
-    # Images are looked at in the order of their fingerprints.
+    # Images are checked in fingerprint order.
     slow, healthy = (one.url.removeprefix(site.url) for one in sorted(olds, key=lambda old: old.fingerprint))
     held, new = Streams(site, slow, seed=3), Streams(site, healthy, seed=4)
     site.held = {held.paths[1]}
@@ -209,7 +206,7 @@ def test_a_slow_server_does_not_hold_up_the_updates_from_others(site: web.Web, m
     within(20, "the slow one's", lambda: sorted(member.get(IMAGES)) == both)
 
 
-def test_an_update_that_is_switched_off_meanwhile_ends(cluster: Cluster, site: web.Web, member: Daemon) -> None:
+def test_disabling_auto_update_aborts_running_update(cluster: Cluster, site: web.Web, member: Daemon) -> None:
     old = Streams(site, "/off")
     path, source = f"{IMAGES}/{old.fingerprint}", old.source(alias="bb", certificate=site.pair.certificate)
     member.post(IMAGES, {"source": source, "auto_update": True})
@@ -229,20 +226,20 @@ def test_an_update_that_is_switched_off_meanwhile_ends(cluster: Cluster, site: w
     assert member.get(IMAGES) == [path]
 
 
-def test_no_server_fills_the_disk(site: web.Web, member: Daemon) -> None:
+def test_download_cannot_fill_disk(site: web.Web, member: Daemon) -> None:
     assert member.process is not None
     there = ["nsenter", "-t", str(member.process.pid), "--mount"]  # The daemon has mounts of its own.
     folder = str(member.directory / "images")
     run("mkdir", "-p", folder)
     run(*there, "mount", "-t", "tmpfs", "-o", "size=3m", "none", folder)
     try:
-        with pytest.raises(ApiError, match="it takes more than half of the room that is there"):
+        with pytest.raises(ApiError, match="it would use more than half of the free disk space"):
             member.post(IMAGES, {"source": Streams(site, "/large").source(alias="bb")})
     finally:
         run(*there, "umount", folder)
 
 
-def test_an_image_at_a_url(site: web.Web, member: Daemon) -> None:
+def test_image_is_imported_from_url(site: web.Web, member: Daemon) -> None:
     content = another(3)
     fingerprint = hashlib.sha256(content).hexdigest()
     site.files |= {"/head": b"", "/file": content, "/bare": b"", "/half": b""}
@@ -259,7 +256,7 @@ def test_an_image_at_a_url(site: web.Web, member: Daemon) -> None:
             member.post(IMAGES, {"source": {"type": "url", "url": site.url + path}})
 
 
-def test_an_image_that_is_a_file_makes_a_container(site: web.Web, member: Daemon) -> None:
+def test_container_is_created_by_direct_protocol(site: web.Web, member: Daemon) -> None:
     site.files["/file"] = another(3)
     fingerprint = hashlib.sha256(another(3)).hexdigest()
     wanted = {"type": "image", "protocol": "direct", "server": f"{site.url}/file", "fingerprint": fingerprint}
@@ -268,7 +265,7 @@ def test_an_image_that_is_a_file_makes_a_container(site: web.Web, member: Daemon
     assert shown["cached"] and not shown["auto_update"] and "update_source" not in shown
 
 
-def test_downloads_go_through_the_proxy_that_is_set(site: web.Web, member: Daemon) -> None:
+def test_downloads_use_configured_proxy(site: web.Web, member: Daemon) -> None:
     streams = Streams(site, "/proxied")
     keys = {"core.proxy_https": "http://10.97.0.2:1", "core.proxy_ignore_hosts": "elsewhere.example"}
     member.patch("/1.0", {"config": keys})
@@ -282,7 +279,7 @@ def test_downloads_go_through_the_proxy_that_is_set(site: web.Web, member: Daemo
         member.patch("/1.0", {"config": dict.fromkeys(keys, "")})
 
 
-def test_a_broken_download_leaves_nothing(site: web.Web, member: Daemon) -> None:
+def test_failed_download_leaves_no_files(site: web.Web, member: Daemon) -> None:
     streams = Streams(site, "/broken")
     meta, root = streams.paths
     whole = dict(site.files)
@@ -305,7 +302,7 @@ def test_a_broken_download_leaves_nothing(site: web.Web, member: Daemon) -> None
     member.post(IMAGES, {"source": streams.source(alias="bb")})
 
 
-def test_equal_downloads_wait_for_one_another_and_tell_how_far_they_are(site: web.Web, member: Daemon) -> None:
+def test_concurrent_downloads_are_shared_and_report_progress(site: web.Web, member: Daemon) -> None:
     streams = Streams(site, "/equal")
     site.held = {streams.paths[1]}
     first = begun(member, IMAGES, {"source": streams.source(alias="bb")})
@@ -320,7 +317,7 @@ def test_equal_downloads_wait_for_one_another_and_tell_how_far_they_are(site: we
     assert site.asked.count(f"GET {streams.paths[1]}") == 2 and len(member.get(IMAGES)) == 1
 
 
-def test_a_download_can_be_cancelled(site: web.Web, member: Daemon) -> None:
+def test_download_can_be_cancelled(site: web.Web, member: Daemon) -> None:
     streams = Streams(site, "/cancelled")
     site.held = {streams.paths[1]}
     operation = begun(member, CONTAINERS, {"name": "c", "source": streams.source(alias="bb")})
@@ -332,7 +329,7 @@ def test_a_download_can_be_cancelled(site: web.Web, member: Daemon) -> None:
     site.release()
 
 
-def test_a_daemon_that_falls_in_a_download_leaves_nothing(site: web.Web, member: Daemon) -> None:
+def test_crash_during_download_leaves_no_files(site: web.Web, member: Daemon) -> None:
     streams = Streams(site, "/killed")
     site.held = {streams.paths[1]}
     begun(member, IMAGES, {"source": streams.source(alias="bb")})
@@ -344,7 +341,7 @@ def test_a_daemon_that_falls_in_a_download_leaves_nothing(site: web.Web, member:
     member.post(IMAGES, {"source": streams.source(alias="bb")})
 
 
-def test_who_asks_by_a_whole_fingerprint_gets_no_other_image(site: web.Web, member: Daemon) -> None:
+def test_request_by_full_fingerprint_rejects_other_image(site: web.Web, member: Daemon) -> None:
     evil, lists, wanted = Streams(site, "/swap"), "/swap/streams/v1/images.json", "a" * 64
     site.files[lists] = site.files[lists].replace(b"bb/3.8", wanted.encode())
     with pytest.raises(ApiError, match=f"Got {evil.fingerprint} expected {wanted}"):

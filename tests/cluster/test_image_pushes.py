@@ -1,4 +1,4 @@
-"""What the server that sends an image with a token can do to that image."""
+"""A sender cannot corrupt a split image by moving the boundary between its parts."""
 
 import hashlib
 import json
@@ -14,8 +14,8 @@ from tests.harness.images import CONTAINERS, IMAGES
 pytestmark = pytest.mark.slow
 
 
-def test_no_sender_spoils_an_image_by_where_it_cuts_it(server: Daemon, tmp_path: Path) -> None:
-    """A fingerprint does not say where the first half ends, and who asks another server for it gets what is here."""
+def test_pushed_image_with_wrong_boundary_is_rejected(server: Daemon, tmp_path: Path) -> None:
+    """The fingerprint does not cover the boundary between metadata and rootfs, and the cache is shared."""
     first, second = busybox.split(busybox.assemble(busybox.find_busybox()))
     fingerprint = hashlib.sha256(first + second).hexdigest()
     for name, content in {"metadata": first, "rootfs": second, "both": first + second}.items():
@@ -33,11 +33,11 @@ def test_no_sender_spoils_an_image_by_where_it_cuts_it(server: Daemon, tmp_path:
     server.post(CONTAINERS, {"name": "pushed", "source": {"type": "image", "fingerprint": fingerprint}})
 
 
-def test_halves_are_looked_at_when_no_fingerprint_is_named(server: Daemon, tmp_path: Path) -> None:
-    """Who imports files of a stranger compares the fingerprint afterwards, and finds the honest one."""
+def test_split_image_is_validated_without_expected_fingerprint(server: Daemon, tmp_path: Path) -> None:
+    """Comparing the fingerprint after the import would not reveal the tampering."""
     first = busybox.archive(busybox.assemble(busybox.find_busybox()).metadata)
     second = busybox.archive([busybox.Entry("lost"), busybox.Entry("kept")])
     (tmp_path / "metadata").write_bytes(first + second[:512])
     (tmp_path / "rootfs").write_bytes(second[512:])
     done = server.lxc("image", "import", f"{tmp_path}/metadata", f"{tmp_path}/rootfs", check=False)
-    assert b"not whole" in done.stderr
+    assert b"split image is incomplete" in done.stderr

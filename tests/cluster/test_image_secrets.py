@@ -1,4 +1,4 @@
-"""The secret of a private image in a cluster: only the member that has made it knows it."""
+"""Download secrets of private images in a cluster, which only the issuing member knows."""
 
 import json
 
@@ -10,9 +10,7 @@ from tests.harness.daemons import Cluster
 pytestmark = pytest.mark.slow
 
 
-def test_a_secret_is_good_at_a_member_without_the_files(
-    cluster: Cluster, cluster_fingerprint: str, image: bytes
-) -> None:
+def test_secret_works_on_member_without_image_files(cluster: Cluster, cluster_fingerprint: str, image: bytes) -> None:
     url, member = f"{IMAGES}/{cluster_fingerprint}", cluster[2]
     secret = json.loads(member.request("POST", f"{url}/secret")[2])["metadata"]["metadata"]["secret"]
     assert guest(member, f"{url}/export?secret={'0' * 64}")[0] == 404

@@ -1,5 +1,4 @@
-"""Images of another lxd-node, through the real client: copied, launched, kept up to date and refused (spec/images.md 3,
-4 and 8). What comes from servers of plain files is in `test_image_downloads.py`."""
+"""Copying, launching and updating images from another lxd-node server."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,26 +18,26 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def servers(directory: Path) -> Cluster:
-    """Three servers that are not started yet."""
+    """Three servers, not yet started."""
     return Cluster(directory / "i", 3, PREFIX + "i", "10.97.0")
 
 
 @pytest.fixture(scope="module")
 def clock(servers: Cluster, directory: Path) -> Interposed:
-    """The wall clock of the cluster's first member, which leads."""
+    """The adjustable wall clock of the cluster's leader."""
     return Interposed(servers[2], build(directory))
 
 
 @pytest.fixture(scope="module")
 def cluster(servers: Cluster, clock: Interposed) -> Iterator[Cluster]:
-    """A server of images, and a cluster of two."""
+    """An image server and a two-member cluster."""
     with downloading(servers, storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE]) as made:
         yield made
 
 
 @pytest.fixture
 def other(cluster: Cluster) -> Daemon:
-    """The server of images."""
+    """The image server."""
     return cluster[1]
 
 
@@ -63,11 +62,11 @@ def certificate(server: Daemon) -> str:
 
 
 def source(server: Daemon, **more: str) -> dict[str, str]:
-    """The `source` of a request for an image of an lxd-node."""
+    """Build the `source` field of a request for an image from `server`."""
     return {"type": "image", "server": f"https://{server.address}", "certificate": certificate(server), **more}
 
 
-def test_the_client_copies_private_and_public_images(other: Daemon, member: Daemon) -> None:
+def test_lxc_copies_private_and_public_images(other: Daemon, member: Daemon) -> None:
     private = upload(other, another(1), "private", properties="note=x")
     public = upload(other, another(2), "public", public="true")
     member.lxc("image", "copy", "other:private", "local:", "--mode", "relay")
@@ -82,17 +81,17 @@ def test_the_client_copies_private_and_public_images(other: Daemon, member: Daem
     assert (member.directory / "images" / public).read_bytes() == another(2)
 
 
-def test_no_server_has_a_private_image_published_through_the_client(other: Daemon, member: Daemon) -> None:
-    """For an image that the server calls private, the client asks by the fingerprint that the server has told it."""
+def test_server_cannot_publish_private_image_through_lxc(other: Daemon, member: Daemon) -> None:
+    """For a private remote image, `lxc` requests the fingerprint that the remote server reported."""
     own = upload(member, another(1))
     upload(other, another(1), "bait")
     done = member.lxc("image", "copy", "other:bait", "local:", "--public", check=False)
     assert not member.get(f"{IMAGES}/{own}")["public"]
-    assert b"is here already, and private" in done.stderr
+    assert b"already exists and is private" in done.stderr
 
 
 @pytest.mark.parametrize("squashfs", [False, True])
-def test_a_split_image_is_copied(other: Daemon, member: Daemon, squashfs: bool) -> None:
+def test_split_image_is_copied(other: Daemon, member: Daemon, squashfs: bool) -> None:
     halves = busybox.split(busybox.assemble(busybox.find_busybox()), squashfs=squashfs)
     parts = "".join(
         f'--XX\r\nContent-Disposition: form-data; name="{name}"; filename="f"\r\n\r\n{half.decode("latin1")}\r\n'
@@ -107,10 +106,10 @@ def test_a_split_image_is_copied(other: Daemon, member: Daemon, squashfs: bool) 
     assert (member.directory / f"images/{fingerprint}.rootfs").read_bytes() == halves[1]
     shown = member.get(f"{IMAGES}/{fingerprint}")
     assert shown["properties"] == {**other.get(f"{IMAGES}/{fingerprint}")["properties"], "extra": "y"}
-    assert "update_source" not in shown  # It was named by its whole fingerprint.
+    assert "update_source" not in shown  # It was requested by its full fingerprint.
 
 
-def test_where_an_image_came_from_is_kept(other: Daemon, member: Daemon) -> None:
+def test_update_source_is_recorded(other: Daemon, member: Daemon) -> None:
     fingerprint = upload(other, another(1), "edge", public="true")
     body = {"source": source(other, alias="edge"), "auto_update": True, "aliases": [{"name": "here"}]}
     member.post(IMAGES, body)
@@ -122,24 +121,24 @@ def test_where_an_image_came_from_is_kept(other: Daemon, member: Daemon) -> None
         "server": f"https://{other.address}",
         "certificate": certificate(other),
     }
-    with pytest.raises(ApiError, match="^Alias already exists: here$"):  # Present, so that it is used as it is.
+    with pytest.raises(ApiError, match="^Alias already exists: here$"):  # The image exists already and is reused.
         member.post(IMAGES, body)
 
 
-def test_the_client_launches_an_image_of_another_server(other: Daemon, cluster: Cluster, member: Daemon) -> None:
+def test_lxc_launches_remote_image(other: Daemon, cluster: Cluster, member: Daemon) -> None:
     fingerprint = upload(other, another(1), "edge", public="true", properties="os=There")
     member.lxc("launch", "other:edge", "there", "--target", "m3")
     made = member.get(f"{CONTAINERS}/there")
     assert (made["status"], made["location"], made["config"]["image.os"]) == ("Running", "m3", "There")
     assert made["config"]["volatile.base_image"] == fingerprint
     assert (cluster[3].directory / "images" / fingerprint).exists()
-    assert not (member.directory / "images" / fingerprint).exists()  # Who makes the container downloads.
+    assert not (member.directory / "images" / fingerprint).exists()  # Only the hosting member downloads it.
     shown = member.get(f"{IMAGES}/{fingerprint}")
     assert shown["cached"] and not shown["public"]
     member.lxc("delete", "--force", "there")
 
 
-def test_an_image_that_is_kept_up_to_date_is_used_though_there_is_a_newer_one(other: Daemon, member: Daemon) -> None:
+def test_launch_uses_auto_updated_cached_image_despite_newer_one(other: Daemon, member: Daemon) -> None:
     old = upload(other, another(1), "edge", public="true")
     member.post(CONTAINERS, {"name": "one", "source": source(other, alias="edge")})
     assert member.get(f"{IMAGES}/{old}")["auto_update"]  # images.auto_update_cached is on.
@@ -151,8 +150,8 @@ def test_an_image_that_is_kept_up_to_date_is_used_though_there_is_a_newer_one(ot
     assert sorted(member.get(IMAGES)) == sorted(f"{IMAGES}/{one}" for one in (old, new))
 
 
-def test_an_image_that_came_with_a_container_is_cached_after_a_refresh(other: Daemon, member: Daemon) -> None:
-    """Else it would never expire."""
+def test_cached_image_stays_cached_after_refresh(other: Daemon, member: Daemon) -> None:
+    """Otherwise it would never expire."""
     old, new = upload(other, another(1), "edge", public="true"), upload(other, another(2), public="true")
     member.post(CONTAINERS, {"name": "one", "source": source(other, alias="edge")})
     member.post(f"{IMAGES}/{old}/refresh", {})
@@ -162,7 +161,7 @@ def test_an_image_that_came_with_a_container_is_cached_after_a_refresh(other: Da
     assert member.get(f"{IMAGES}/{new}")["cached"]
 
 
-def test_what_cannot_be_had_is_refused_in_lxds_words(other: Daemon, member: Daemon) -> None:
+def test_unavailable_image_fails_with_lxd_error_message(other: Daemon, member: Daemon) -> None:
     private = upload(other, another(1), "private")
     away = {"type": "image", "server": "https://10.97.0.1:1", "alias": "x"}
     for wanted, words in (
@@ -170,7 +169,7 @@ def test_what_cannot_be_had_is_refused_in_lxds_words(other: Daemon, member: Daem
         (source(other, alias="private"), "not found"),
         (source(other, fingerprint=private), f"Image '{private}' not found"),
         (source(other, fingerprint=private, secret="0" * 64), f"Image '{private}' not found"),
-        ({**source(other, alias="x"), "certificate": certificate(member)}, "it shows the certificate"),
+        ({**source(other, alias="x"), "certificate": certificate(member)}, "the server presented certificate"),
         ({**source(other, alias="x"), "certificate": ""}, "certificate verify failed"),
         ({**source(other, alias="x"), "certificate": "x"}, "Invalid certificate"),
         ({**source(other, alias="x"), "protocol": "magic"}, "Unsupported protocol: magic"),
@@ -196,7 +195,7 @@ def test_what_cannot_be_had_is_refused_in_lxds_words(other: Daemon, member: Daem
 
 
 @pytest.mark.extension("image_force_refresh")
-def test_an_image_is_refreshed_from_its_source(other: Daemon, cluster: Cluster, member: Daemon) -> None:
+def test_image_is_refreshed_from_its_source(other: Daemon, cluster: Cluster, member: Daemon) -> None:
     old = upload(other, another(1), "edge", public="true")
     body = {"source": source(other, alias="edge"), "auto_update": True, "aliases": [{"name": "here"}], "public": True}
     member.post(IMAGES, body)
@@ -211,11 +210,11 @@ def test_an_image_is_refreshed_from_its_source(other: Daemon, cluster: Cluster, 
     within(5, "its files are gone", lambda: not (member.directory / "images" / old).exists())
     assert b"already up to date" in member.lxc("image", "refresh", "here").stdout
     own = upload(member, another(3))
-    with pytest.raises(ApiError, match="came from no server$"):
+    with pytest.raises(ApiError, match="has no update source$"):
         member.post(f"{IMAGES}/{own}/refresh", {})
 
 
-def test_images_are_updated_when_the_daemon_starts(other: Daemon, member: Daemon) -> None:
+def test_images_are_updated_at_daemon_start(other: Daemon, member: Daemon) -> None:
     old = upload(other, another(1), "edge", public="true")
     member.post(IMAGES, {"source": source(other, alias="edge"), "auto_update": True})
     gone = {"source": source(other, alias="gone"), "auto_update": True}
@@ -226,12 +225,12 @@ def test_images_are_updated_when_the_daemon_starts(other: Daemon, member: Daemon
     other.patch(f"{IMAGES}/aliases/edge", {"target": new})
     member.kill()
     member.start().wait_ready()
-    wanted = sorted(f"{IMAGES}/{one}" for one in (new, left))  # What its server does not have any more stays.
+    wanted = sorted(f"{IMAGES}/{one}" for one in (new, left))  # An image that its server has deleted is kept.
     within(20, "the newer one", lambda: sorted(member.get(IMAGES)) == wanted)
     assert old not in member.get(IMAGES)
 
 
-def test_an_image_of_a_container_expires(other: Daemon, cluster: Cluster, member: Daemon, clock: Interposed) -> None:
+def test_cached_image_expires(other: Daemon, cluster: Cluster, member: Daemon, clock: Interposed) -> None:
     cached, copied = (upload(other, another(seed), f"a{seed}", public="true") for seed in (1, 2))
     member.post(f"{CONTAINERS}?target=m3", {"name": "soon", "source": source(other, alias="a1")})
     member.post(IMAGES, {"source": source(other, alias="a2")})
@@ -245,7 +244,7 @@ def test_an_image_of_a_container_expires(other: Daemon, cluster: Cluster, member
     within(5, "its files are gone", lambda: not (cluster[3].directory / "images" / cached).exists())
 
 
-def test_a_server_that_falls_leaves_nothing(other: Daemon, member: Daemon) -> None:
+def test_image_server_crash_during_download_leaves_nothing(other: Daemon, member: Daemon) -> None:
     content = busybox.unified(busybox.assemble(busybox.find_busybox(), padding=16), compress=False)
     fingerprint = upload(other, content, "big", public="true")
     link = [*host_of(other).enter, "tc", "qdisc"]

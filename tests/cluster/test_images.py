@@ -1,4 +1,4 @@
-"""Images through real daemons: upload, export, aliases, publishing, and their way between members (spec/images.md)."""
+"""Image upload, export, aliases, publishing, access control and transfer between members."""
 
 import hashlib
 import io
@@ -23,7 +23,7 @@ MULTIPART = {"Content-Type": "multipart/form-data; boundary=XX"}
 
 
 def upload(member: Daemon, body: bytes, **headers: str) -> str:
-    """Uploads a unified image; returns its fingerprint."""
+    """Upload a unified image and return its fingerprint."""
     named = {f"X-LXD-{name}": value for name, value in headers.items()}
     done = member.ask("POST", IMAGES, body, {"Content-Type": "application/octet-stream", **named})
     assert done["description"] == "Downloading image"
@@ -31,7 +31,7 @@ def upload(member: Daemon, body: bytes, **headers: str) -> str:
 
 
 def another(seed: int) -> bytes:
-    """An image with a fingerprint of its own."""
+    """Build an image whose fingerprint depends on `seed`."""
     return busybox.unified(busybox.assemble(busybox.find_busybox(), padding=1, seed=seed))
 
 
@@ -39,7 +39,7 @@ def remove(member: Daemon, fingerprint: str) -> None:
     member.delete(f"{IMAGES}/{fingerprint}")
 
 
-def test_an_upload_is_shown_exported_and_deleted(server: Daemon, image: bytes) -> None:
+def test_image_is_uploaded_shown_exported_and_deleted(server: Daemon, image: bytes) -> None:
     fingerprint = upload(server, image, filename="bb.tar.gz", public="true", properties="a=b+c&os=X")
     assert fingerprint == hashlib.sha256(image).hexdigest()
     shown = server.get(f"{IMAGES}/{fingerprint[:10]}")
@@ -56,7 +56,7 @@ def test_an_upload_is_shown_exported_and_deleted(server: Daemon, image: bytes) -
 
 
 @pytest.mark.parametrize("squashfs", [False, True])
-def test_a_split_image_travels_as_two_parts(server: Daemon, tmp_path: Path, squashfs: bool) -> None:
+def test_split_image_is_transferred_as_two_parts(server: Daemon, tmp_path: Path, squashfs: bool) -> None:
     halves = busybox.split(busybox.assemble(busybox.find_busybox()), squashfs=squashfs)
     body = multipart(("metadata", halves[0]), ("rootfs", halves[1]))
     done = server.ask("POST", IMAGES, body, MULTIPART)
@@ -96,7 +96,7 @@ def multipart(*parts: tuple[str, bytes]) -> bytes:
         (b'{"source": {"type": "url", "url": "ftp://x/"}}', {}, 'Get "ftp://x/": unsupported protocol scheme "ftp"'),
     ],
 )  # fmt: skip
-def test_what_is_no_image_is_refused_and_leaves_nothing(
+def test_invalid_image_is_rejected_without_leftovers(
     server: Daemon, body: bytes, headers: dict[str, str], words: str
 ) -> None:
     with pytest.raises(ApiError, match=words):
@@ -104,7 +104,7 @@ def test_what_is_no_image_is_refused_and_leaves_nothing(
     assert server.get(IMAGES) == [] and not list((server.directory / "images").iterdir())
 
 
-def test_an_image_without_metadata_is_refused(server: Daemon) -> None:
+def test_image_without_metadata_is_rejected(server: Daemon) -> None:
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w:gz") as tar:
         tar.addfile(tarfile.TarInfo("rootfs"))
@@ -112,7 +112,7 @@ def test_an_image_without_metadata_is_refused(server: Daemon) -> None:
         upload(server, out.getvalue())
 
 
-def test_an_image_of_no_calendar_is_listed(server: Daemon) -> None:
+def test_out_of_range_image_dates_are_clamped(server: Daemon) -> None:
     text = b"architecture: x86_64\ncreation_date: 99999999999999\nexpiry_date: -99999999999999\n"
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w:gz") as tar:
@@ -125,7 +125,7 @@ def test_an_image_of_no_calendar_is_listed(server: Daemon) -> None:
     remove(server, fingerprint)
 
 
-def test_an_upload_that_breaks_off_leaves_nothing(server: Daemon) -> None:
+def test_interrupted_upload_leaves_no_files(server: Daemon) -> None:
     content = another(6)
     with socket.socket(socket.AF_UNIX) as client:
         client.connect(str(server.socket))
@@ -136,14 +136,14 @@ def test_an_upload_that_breaks_off_leaves_nothing(server: Daemon) -> None:
     assert server.get(IMAGES) == []
 
 
-def test_a_full_disk_is_named_and_nothing_stays(server: Daemon) -> None:
+def test_upload_to_full_disk_fails_without_leftovers(server: Daemon) -> None:
     assert server.process is not None
     there = ["nsenter", "-t", str(server.process.pid), "--mount"]  # the daemon has mounts of its own
     folder = str(server.directory / "images")
     run("mkdir", "-p", folder)
     run(*there, "mount", "-t", "tmpfs", "-o", "size=1m", "none", folder)
     try:
-        with pytest.raises(ApiError, match=r"the image cannot be kept in .*/images: No space left on device"):
+        with pytest.raises(ApiError, match=r"Failed to store the image in .*/images: No space left on device"):
             upload(server, another(4))
         assert run(*there, "ls", "-A", folder) == ""
     finally:
@@ -151,7 +151,7 @@ def test_a_full_disk_is_named_and_nothing_stays(server: Daemon) -> None:
     assert server.get(IMAGES) == []
 
 
-def test_one_image_through_two_members_at_once_is_taken_once(cluster: Cluster) -> None:
+def test_concurrent_uploads_of_same_image_succeed_once(cluster: Cluster) -> None:
     content = another(5)
     outcomes: list[str] = []
 
@@ -173,7 +173,7 @@ def test_one_image_through_two_members_at_once_is_taken_once(cluster: Cluster) -
     within(5, "no member has its files", lambda: not any(_has(member, fingerprint) for member in cluster.members))
 
 
-def test_the_same_image_twice_is_refused(server: Daemon, image: bytes) -> None:
+def test_duplicate_upload_is_rejected(server: Daemon, image: bytes) -> None:
     fingerprint = upload(server, image)
     with pytest.raises(ApiError, match="Image with same fingerprint already exists"):
         upload(server, image)
@@ -181,7 +181,7 @@ def test_the_same_image_twice_is_refused(server: Daemon, image: bytes) -> None:
     remove(server, fingerprint)
 
 
-def test_aliases_name_images(server: Daemon, image: bytes) -> None:
+def test_create_update_and_rename_aliases(server: Daemon, image: bytes) -> None:
     first, second = upload(server, image), upload(server, another(2))
     aliases = f"{IMAGES}/aliases"
     server.post(aliases, {"name": "bb/edge", "target": first[:12], "description": "d"})
@@ -207,7 +207,7 @@ def test_aliases_name_images(server: Daemon, image: bytes) -> None:
     remove(server, first)
 
 
-def test_an_image_is_changed_under_its_etag(server: Daemon, image: bytes) -> None:
+def test_image_update_checks_etag(server: Daemon, image: bytes) -> None:
     url = f"{IMAGES}/{upload(server, image)}"
     _status, headers, _body = server.request("GET", url)
     server.patch(url, {"properties": {"note": "x"}, "public": True})
@@ -222,7 +222,7 @@ def test_an_image_is_changed_under_its_etag(server: Daemon, image: bytes) -> Non
     server.delete(url)
 
 
-def test_the_client_imports_and_lists(server: Daemon, image: bytes, tmp_path: Path) -> None:
+def test_lxc_imports_and_lists_image(server: Daemon, image: bytes, tmp_path: Path) -> None:
     (tmp_path / "image.tar.gz").write_bytes(image)
     server.lxc("image", "import", str(tmp_path / "image.tar.gz"), "--alias", "bb", "note=x")
     assert b"note: x" in server.lxc("image", "show", "bb").stdout
@@ -231,7 +231,7 @@ def test_the_client_imports_and_lists(server: Daemon, image: bytes, tmp_path: Pa
 
 
 @pytest.mark.extension("image_create_aliases")
-def test_a_published_container_gets_its_aliases(cluster: Cluster, image: bytes) -> None:
+def test_publish_creates_aliases(cluster: Cluster, image: bytes) -> None:
     upload(cluster[1], image)
     alias = {"name": "published", "description": "d"}
     source = {"type": "image", "fingerprint": hashlib.sha256(image).hexdigest()}
@@ -258,7 +258,7 @@ def test_a_published_container_gets_its_aliases(cluster: Cluster, image: bytes) 
         cluster[2].delete(url)
 
 
-def test_an_image_is_fetched_once_and_deleted_everywhere(cluster: Cluster) -> None:
+def test_image_is_fetched_on_demand_and_deleted_everywhere(cluster: Cluster) -> None:
     content = another(7)
     fingerprint = upload(cluster[1], content)
     assert [_has(member, fingerprint) for member in cluster.members] == [True, False, False]
@@ -280,7 +280,7 @@ def test_an_image_is_fetched_once_and_deleted_everywhere(cluster: Cluster) -> No
         cluster[1].delete(f"/1.0/containers/{name}")
 
 
-def test_a_damaged_copy_is_not_taken(cluster: Cluster) -> None:
+def test_corrupt_image_from_peer_is_rejected(cluster: Cluster) -> None:
     fingerprint = upload(cluster[1], another(8))
     path = cluster[1].directory / "images" / fingerprint
     content = bytearray(path.read_bytes())
@@ -298,7 +298,7 @@ def _has(member: Daemon, fingerprint: str) -> bool:
 
 
 def guest(server: Daemon, path: str, *options: str) -> tuple[int, bytes]:
-    """What a client without a certificate gets over TLS: (status, body). `options`: more of curl's."""
+    """Send a request as an untrusted client, with extra curl `options`, and return the status and body."""
     assert server.host is not None
     done = subprocess.run(
         [*server.host.enter, "curl", "-sk", "-w", "%{http_code}", *options, f"https://{server.address}{path}"],
@@ -309,11 +309,11 @@ def guest(server: Daemon, path: str, *options: str) -> tuple[int, bytes]:
     return int(done.stdout[-3:]), done.stdout[:-3]
 
 
-def test_guests_see_public_images_and_those_they_have_a_secret_for(server: Daemon, image: bytes) -> None:
+def test_untrusted_client_needs_public_image_or_secret(server: Daemon, image: bytes) -> None:
     private = upload(server, image)
     alike = next(one for one in map(another, range(1000, 2000)) if hashlib.sha256(one).hexdigest()[0] == private[0])
     public = upload(server, alike, public="1")
-    for query in ("", "?secret=wrong"):  # That two begin so would tell of the private one.
+    for query in ("", "?secret=wrong"):  # An ambiguous-prefix error would reveal the private image.
         assert json.loads(guest(server, f"{IMAGES}/{private[0]}{query}")[1])["metadata"]["fingerprint"] == public
     server.post(f"{IMAGES}/aliases", {"name": "hidden", "target": private})
     server.post(f"{IMAGES}/aliases", {"name": "open", "target": public})
@@ -335,7 +335,7 @@ def test_guests_see_public_images_and_those_they_have_a_secret_for(server: Daemo
         remove(server, fingerprint)
 
 
-def test_a_stranger_may_send_the_image_that_a_token_expects(server: Daemon, tmp_path: Path) -> None:
+def test_untrusted_client_may_push_image_with_token(server: Daemon, tmp_path: Path) -> None:
     (tmp_path / "image").write_bytes(another(7))
     (tmp_path / "json").write_text('{"source": {"type": "url", "url": "https://192.0.2.1"}}')
     fingerprint = hashlib.sha256(another(7)).hexdigest()
@@ -357,11 +357,11 @@ def test_a_stranger_may_send_the_image_that_a_token_expects(server: Daemon, tmp_
         operation = json.loads(body)["operation"]
         assert (status, guest(server, f"{operation}/wait?secret={'0' * 64}")[0]) == (202, 403)
         assert json.loads(guest(server, f"{operation}/wait?secret={secret}")[1])["metadata"]["err"][:24] == err
-        assert send(file, secret)[0] == 403  # It is good for one.
+        assert send(file, secret)[0] == 403  # The token is single-use.
     shown = server.get(f"{IMAGES}/{fingerprint}")
     assert (shown["public"], shown["properties"]["note"], shown["aliases"][0]["name"]) == (True, "x", "pushed")
     server.patch(f"{IMAGES}/{fingerprint}", {"public": False})
-    assert guest(server, f"{IMAGES}/{fingerprint}?secret={expect()}")[0] == 404  # Who may send may not fetch.
+    assert guest(server, f"{IMAGES}/{fingerprint}?secret={expect()}")[0] == 404  # A push token does not allow reading.
     remove(server, fingerprint)
 
 
@@ -379,8 +379,8 @@ with context.wrap_socket(socket.create_connection((host, int(port)))) as stream:
 """
 
 
-def test_a_token_that_is_used_up_meanwhile_opens_nothing(server: Daemon) -> None:
-    """Who was let in by it, and sends the body later, would be taken for a trusted client."""
+def test_token_consumed_during_request_grants_no_access(server: Daemon) -> None:
+    """A client authorized by the token that delays its body must not be treated as trusted."""
     assert server.host is not None
     expected = {"source": {"mode": "push", "fingerprint": "7" * 64}}
     secret = json.loads(server.request("POST", IMAGES, expected)[2])["metadata"]["metadata"]["secret"]

@@ -1,4 +1,4 @@
-"""An image that came with a container, and is changed while a member is about to write of it."""
+"""Concurrent changes to a cached image while a transaction on it is pending."""
 
 import sys
 from collections.abc import Iterator
@@ -36,7 +36,7 @@ cli.main()
 
 @pytest.fixture(scope="module")
 def servers(directory: Path) -> Iterator[Cluster]:
-    """A server of images, and one whose days are short and whose changes of images can be held up."""
+    """An image server, and a server with fast expiry whose image transactions can be paused."""
     made = Cluster(directory / "w", 2, PREFIX + "w")
     made[2].program = [sys.executable, "-c", _WAITING]
     try:
@@ -50,7 +50,7 @@ def servers(directory: Path) -> Iterator[Cluster]:
 
 
 def _cached(servers: Cluster, seed: int) -> dict[str, str]:
-    """The source of an image that has come to the second server with a container, and does not expire."""
+    """Cache an image on the second server, with expiry disabled, and return its source."""
     done = servers[1].ask("POST", IMAGES, another(seed), {"X-LXD-public": "true"})
     source = {
         "type": "image",
@@ -65,7 +65,7 @@ def _cached(servers: Cluster, seed: int) -> dict[str, str]:
 
 @contextmanager
 def _held(server: Daemon, verb: str, fingerprint: str) -> Iterator[str]:
-    """Holds up one change of an image during the block; yields what the server says when that waits."""
+    """Pause one image transaction during the block and yield the log text that shows it is waiting."""
     flag, request = Path(f"{server.directory}.{verb}"), f"{verb} image {fingerprint[:12]}"
     flag.touch()
     try:
@@ -75,7 +75,7 @@ def _held(server: Daemon, verb: str, fingerprint: str) -> Iterator[str]:
     within(10, "it has ended", lambda: f"ended: {request}" in server.output())
 
 
-def test_an_image_that_was_copied_meanwhile_does_not_expire(servers: Cluster) -> None:
+def test_image_copied_during_expiry_is_kept(servers: Cluster) -> None:
     server, source = servers[2], _cached(servers, 1)
     with _held(server, "delete", source["fingerprint"]) as words:
         server.patch("/1.0", {"config": {"images.remote_cache_expiry": "1"}})
@@ -84,7 +84,7 @@ def test_an_image_that_was_copied_meanwhile_does_not_expire(servers: Cluster) ->
     assert not server.get(f"{IMAGES}/{source['fingerprint']}")["cached"]
 
 
-def test_a_copy_undoes_no_change_of_the_image(servers: Cluster) -> None:
+def test_copy_keeps_concurrent_image_update(servers: Cluster) -> None:
     server, source = servers[2], _cached(servers, 2)
     path = f"{IMAGES}/{source['fingerprint']}"
     with ThreadPoolExecutor() as threads, _held(server, "keep", source["fingerprint"]) as words:

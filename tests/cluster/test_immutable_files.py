@@ -1,4 +1,4 @@
-"""Immutable and append-only files (chattr +i, +a) do not break operations that remove or replace a volume's files."""
+"""Immutable and append-only files (chattr +i, +a) do not block deleting or replacing a volume."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -37,7 +37,7 @@ def _reset(server: Daemon) -> None:
 
 @pytest.fixture
 def fresh(daemon: Daemon) -> Iterator[Daemon]:
-    """A server that is not set up."""
+    """An uninitialized server."""
     yield daemon
     _reset(daemon)
 
@@ -52,7 +52,7 @@ def _stored_in(server: Daemon, pool: str) -> list[str]:
     return run("findmnt", f"--task={server.process.pid}", "-no", "FSTYPE,SOURCE", f"--mountpoint={path}").split()
 
 
-def test_a_client_can_trust_the_server_at_the_given_address(fresh: Daemon) -> None:
+def test_network_options_allow_client_to_connect(fresh: Daemon) -> None:
     host = fresh.address.rpartition(":")[0]
     network = (f"--network-address={host}", "--network-port=18443", f"--trust-password={PASSWORD}")
     fresh.command("init", "--auto", "--storage-backend=dir", *network)
@@ -60,7 +60,7 @@ def test_a_client_can_trust_the_server_at_the_given_address(fresh: Daemon) -> No
     assert b"driver: dir" in fresh.lxc("storage", "show", "tls:default").stdout
 
 
-def test_a_second_run_keeps_storage_and_network(fresh: Daemon) -> None:
+def test_second_run_keeps_storage_and_network(fresh: Daemon) -> None:
     fresh.command("init", "--auto")
     urls = ("/1.0/storage-pools?recursion=1", "/1.0/networks/lxdbr0", "/1.0/profiles/default")
     before = [fresh.get(url) for url in urls]
@@ -71,7 +71,7 @@ def test_a_second_run_keeps_storage_and_network(fresh: Daemon) -> None:
     assert [fresh.get(url) for url in urls] == before
 
 
-def test_create_loop_makes_a_named_pool_of_that_size(fresh: Daemon) -> None:
+def test_create_loop_creates_named_pool_of_given_size(fresh: Daemon) -> None:
     fresh.command("init", "--auto", BTRFS, "--storage-create-loop=1", "--storage-pool=fast")
     assert _stored_in(fresh, "fast")[0] == "btrfs"
     assert (fresh.directory / "disks/fast.img").stat().st_size == pytest.approx(10**9, rel=0.01)
@@ -91,7 +91,7 @@ def test_storage_pool_alone_is_the_source_of_the_default_pool(fresh: Daemon, tmp
         _reset(fresh)
 
 
-def test_a_pool_that_cannot_be_created_leaves_nothing(fresh: Daemon) -> None:
+def test_failed_pool_creation_rolls_back(fresh: Daemon) -> None:
     options = (BTRFS, "--storage-create-device=/dev/null/none", "--network-address=127.0.0.1", "--trust-password=x")
     assert fresh.command("init", "--auto", *options, check=False).returncode == 1
     assert fresh.get("/1.0")["config"] == {} and fresh.get("/1.0/storage-pools") == []
@@ -114,6 +114,6 @@ def test_a_pool_that_cannot_be_created_leaves_nothing(fresh: Daemon) -> None:
         ("--auto --network-address=host:1 --network-port=2", "differs from --network-port"),
     ],
 )
-def test_contradicting_options_are_refused(tmp_path: Path, options: str, error: str) -> None:
+def test_conflicting_options_are_rejected(tmp_path: Path, options: str, error: str) -> None:
     result = CliRunner().invoke(init, [f"--dir={tmp_path}", *options.split()])
     assert result.exit_code == 2 and error in result.output

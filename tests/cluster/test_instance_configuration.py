@@ -105,7 +105,7 @@ def test_sysctls_apply_to_the_container_only(container: Daemon, privileged: str)
         ({"projects": [{"name": "other"}]}, 'section "projects"'),
     ],
 )
-def test_a_preseed_with_an_unsupported_key_is_refused(server: Daemon, preseed: dict[str, Any], name: str) -> None:
+def test_preseed_with_unsupported_key_is_rejected(server: Daemon, preseed: dict[str, Any], name: str) -> None:
     failed = server.command("init", "--preseed", stdin=json.dumps(preseed).encode(), check=False)
     assert failed.returncode and name in failed.stderr.decode()
 
@@ -127,9 +127,7 @@ def import_with(server: Daemon, directory: Path, config: dict[str, str], devices
     server.lxc("import", str(directory / "new.tar"))
 
 
-def test_an_imported_container_starts_once_its_unsupported_restrictions_are_unset(
-    container: Daemon, tmp_path: Path
-) -> None:
+def test_unsupported_restrictions_block_start_of_imported_container(container: Daemon, tmp_path: Path) -> None:
     swappiness = Path("/proc/sys/vm/swappiness").read_text()
     config = {"limits.hugepages.2MB": "1GB", "cluster.evacuate": "stop", "linux.sysctl.vm.swappiness": "13"}
     nic = {"type": "nic", "network": "lxdbr0", "name": "eth0", "security.acls": "web"}
@@ -148,7 +146,10 @@ def test_an_imported_container_starts_once_its_unsupported_restrictions_are_unse
     assert Path("/proc/sys/vm/swappiness").read_text() == swappiness
 
 
-def test_a_key_that_the_host_cannot_apply_is_logged(container: Daemon) -> None:
+def test_key_without_effect_on_host_is_logged(container: Daemon) -> None:
     container.lxc("config", "device", "override", "c1", "root", "size=1GB")
     restart_with(container, {})
-    assert any("no effect on this host" in line and "has no quotas" in line for line in container.output().splitlines())
+    assert any(
+        "no effect on this host" in line and "does not support quotas" in line
+        for line in container.output().splitlines()
+    )

@@ -1,4 +1,4 @@
-"""/1.0/instances: the path by which newer clients know containers."""
+"""/1.0/instances, the endpoint that newer clients use for containers."""
 
 import json
 from contextlib import closing
@@ -12,12 +12,12 @@ from tests.harness.daemons import ApiError, Cluster, Daemon, UnixConnection
 
 @pytest.fixture
 def other(cluster: Cluster) -> Daemon:
-    """A member that does not hold the container."""
+    """A member that does not host the container."""
     return cluster[2]
 
 
 @pytest.mark.extension("instances")
-def test_an_instance_lives_on_its_own_path(cluster: Cluster, other: Daemon, cluster_fingerprint: str) -> None:
+def test_lifecycle_through_instances_endpoint(cluster: Cluster, other: Daemon, cluster_fingerprint: str) -> None:
     source = {"type": "image", "fingerprint": cluster_fingerprint}
     body = {"name": "i1", "type": "container", "source": source, "start": True, "devices": {"x": DEVICE}}
     made: Any = other.post("/1.0/instances?target=m1&project=default", body)
@@ -41,8 +41,8 @@ def test_an_instance_lives_on_its_own_path(cluster: Cluster, other: Daemon, clus
     assert "/1.0/containers/i1" not in cluster[1].get("/1.0/containers")
 
 
-def test_who_means_another_project_touches_nothing(cluster: Cluster) -> None:
-    """`lxc --project staging delete web` had deleted the only web that there is."""
+def test_request_for_other_project_is_rejected(cluster: Cluster) -> None:
+    """Regression: `lxc --project staging delete web` must not delete `web` in the default project."""
     cluster[1].post("/1.0/profiles?project=default", {"name": "kept"})
     cluster[1].lxc("--project", "staging", "profile", "delete", "kept", check=False)
     for method, path in (("DELETE", "/1.0/profiles/kept"), ("GET", "/1.0/instances"), ("POST", "/1.0/profiles")):
@@ -56,13 +56,13 @@ def test_who_means_another_project_touches_nothing(cluster: Cluster) -> None:
 DEVICE = {"type": "none", "user.managed-by": "terraform"}
 
 
-def test_virtual_machines_are_refused(cluster: Cluster) -> None:
+def test_virtual_machines_are_rejected(cluster: Cluster) -> None:
     with pytest.raises(ApiError, match="containers only"):
         cluster[1].post("/1.0/instances", {"name": "v", "type": "virtual-machine", "source": {"type": "none"}})
 
 
 @pytest.mark.extension("container_exec_user_group_cwd")
-def test_a_command_runs_as_another_user_elsewhere(make: Make, other: Daemon) -> None:
+def test_exec_with_user_group_and_cwd(make: Make, other: Daemon) -> None:
     box = make()
     script = 'id -u; id -g; pwd; echo "$HOME"'
 
@@ -75,7 +75,7 @@ def test_a_command_runs_as_another_user_elsewhere(make: Make, other: Daemon) -> 
     assert run("--user", "1000") == ["1000", "0", "/", ""]
 
 
-def test_a_look_at_another_member_may_have_a_body(cluster: Cluster, cluster_fingerprint: str) -> None:
+def test_forwarded_get_may_have_body(cluster: Cluster, cluster_fingerprint: str) -> None:
     """Ansible sends `null` with each GET, over one connection."""
     source = {"type": "image", "fingerprint": cluster_fingerprint}
     with closing(UnixConnection(str(cluster[2].socket), 20)) as connection:

@@ -1,4 +1,4 @@
-"""`security.ipv4_filtering` and `security.ipv6_filtering`, tested with frames that a guest sends into its bridge."""
+"""`security.ipv4_filtering` and `security.ipv6_filtering`, tested with raw frames from a guest."""
 
 import socket
 import struct
@@ -103,7 +103,7 @@ FRAMES = ALLOWED_IPV4 | SPOOFED_IPV4 | ALLOWED_IPV6 | SPOOFED_IPV6 | SPOOFED_FRA
 
 @pytest.fixture(scope="module")
 def network(server: Daemon) -> Daemon:
-    """The server, with the network `filtered`. The interface `probe` sees what other containers on it would."""
+    """The server with the network `filtered`. Its interface `probe` sees what other containers would."""
     config = {"ipv4.address": "10.97.0.1/24", "ipv6.address": "fd97::1/64"}
     server.post("/1.0/networks", {"name": "filtered", "config": config})
     script = "ip link add probe up type veth peer probe-port && ip link set probe-port up master filtered"
@@ -133,7 +133,7 @@ def raw_socket(namespace: str, interface: str) -> socket.socket:
 
 @contextmanager
 def capture(server: Daemon) -> Iterator[list[bytes]]:
-    """Yield a list that has, after the block, the frames that the bridge forwarded during it."""
+    """Yield a list that, after the block, contains the frames the bridge forwarded during it."""
     namespace, end = f"/run/netns/{host_of(server).namespace}", frame(0x88B5, b"end of the capture", OTHER_MAC)
     frames: list[bytes] = []
     with raw_socket(namespace, "probe") as probe, raw_socket(namespace, "filtered") as bridge:
@@ -164,7 +164,7 @@ def wait_for_addresses(server: Daemon, *addresses: str) -> None:
 
 
 @pytest.mark.extension("container_nic_ipfilter")
-def test_a_guest_can_use_only_its_allocated_addresses(guest: Daemon) -> None:
+def test_guest_can_use_only_its_allocated_addresses(guest: Daemon) -> None:
     allowed = set(ALLOWED_IPV4 | ALLOWED_IPV6)
     set_nic(guest, FILTERS)
     guest.lxc("start", "guest")
@@ -205,7 +205,7 @@ def test_filters_change_without_replacing_the_interface(guest: Daemon) -> None:
     assert guest.get(f"{URL}/state")["network"]["eth0"]["host_name"] == host_name
 
 
-def test_not_even_the_first_frame_passes_at_a_start_or_a_hot_plug(guest: Daemon) -> None:
+def test_filters_apply_before_first_frame_at_start_and_hotplug(guest: Daemon) -> None:
     silent = FILTERS | {"ipv4.address": "none", "ipv6.address": "none"}
     with capture(guest) as seen:
         set_nic(guest, silent)
@@ -217,7 +217,7 @@ def test_not_even_the_first_frame_passes_at_a_start_or_a_hot_plug(guest: Daemon)
     assert not [content for content in seen if content[6:12] == MAC]
 
 
-def test_an_unmanaged_bridge_needs_a_static_address(guest: Daemon) -> None:
+def test_unmanaged_bridge_needs_static_address(guest: Daemon) -> None:
     run(*host_of(guest).enter, "ip", "link", "add", "unmanaged", "up", "type", "bridge")
     nic = {"type": "nic", "nictype": "bridged", "parent": "unmanaged", "security.ipv4_filtering": "true"}
     guest.lxc("start", "guest")

@@ -1,5 +1,4 @@
-"""Joins that go wrong, and many at once: afterwards all lists agree, and the same command succeeds (node/DESIGN.md,
-"Joining and leaving")."""
+"""Concurrent and interrupted joins: member lists agree afterwards, and a retry succeeds."""
 
 import os
 import subprocess
@@ -18,7 +17,7 @@ ROOT = {"root": {"type": "disk", "path": "/", "pool": "default"}}
 
 
 def founded(directory: Path, count: int) -> Iterator[Cluster]:
-    """Servers, the first of which is a cluster with a pool."""
+    """Yield `count` servers, the first of which is a one-member cluster with a pool."""
     made = Cluster(directory, count, f"lxdj{os.getpid() % 1000}", "10.100.0")
     try:
         made.start()
@@ -31,18 +30,18 @@ def founded(directory: Path, count: int) -> Iterator[Cluster]:
 
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """A cluster of one, and a server that will join it."""
+    """A one-member cluster and a server to join it."""
     yield from founded(directory / tmp_path.name[-8:], 2)
 
 
 @pytest.fixture
 def eleven(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """A cluster of one, and ten servers that will join it."""
+    """A one-member cluster and ten servers to join it."""
     yield from founded(directory / tmp_path.name[-8:], 11)
 
 
 def join_at_once(cluster: Cluster, joiners: list[Daemon]) -> None:
-    """Lets servers join at the same moment; none may fail."""
+    """Join servers concurrently and assert that all succeed."""
     failures: list[str] = []
 
     def join(joiner: Daemon) -> None:
@@ -63,7 +62,7 @@ def names(member: Daemon) -> set[str]:
     return {one["server_name"] for one in member.get("/1.0/cluster/members?recursion=1")}
 
 
-def test_ten_servers_join_at_once(eleven: Cluster) -> None:
+def test_ten_servers_join_concurrently(eleven: Cluster) -> None:
     join_at_once(eleven, eleven.members[1:])
     everybody = {member.name for member in eleven.members}
     for member in eleven.members:
@@ -77,7 +76,7 @@ def votes(member: Daemon) -> list[bool]:
 
 
 @pytest.mark.parametrize("delay", [0.02, 0.1, 0.2, 0.3, 0.45])
-def test_a_joiner_that_dies_half_way_is_clean_or_a_member_and_can_join(two: Cluster, delay: float) -> None:
+def test_joiner_crash_leaves_clean_server_or_member(two: Cluster, delay: float) -> None:
     joiner = two[2]
     wanted = two.join_request(joiner)
     thread = threading.Thread(target=lambda: attempt(joiner, wanted))
@@ -95,7 +94,7 @@ def test_a_joiner_that_dies_half_way_is_clean_or_a_member_and_can_join(two: Clus
     assert "/1.0/profiles/through-the-joiner" in two[1].get("/1.0/profiles")
 
 
-def test_a_member_removes_itself(two: Cluster) -> None:
+def test_member_removes_itself(two: Cluster) -> None:
     first, leaving = two.members
     two.join(leaving)
     assert leaving.command("cluster", "remove", "m2").stdout.decode() == "m2 was removed\n"
@@ -103,7 +102,7 @@ def test_a_member_removes_itself(two: Cluster) -> None:
     within(10, "it is a server of its own", lambda: not leaving.get("/1.0/cluster")["enabled"])
 
 
-def test_a_member_whose_removal_failed_votes_again(directory: Path, tmp_path: Path) -> None:
+def test_member_votes_again_after_failed_removal(directory: Path, tmp_path: Path) -> None:
     made = Cluster(directory / tmp_path.name[-8:], 3, f"lxdj{os.getpid() % 1000}", "10.100.0")
     try:
         first, _, third = made.start().form().members
@@ -124,7 +123,7 @@ def test_a_member_whose_removal_failed_votes_again(directory: Path, tmp_path: Pa
 
 
 @pytest.mark.parametrize("delay", [0.05, 0.15, 0.3])
-def test_the_leader_dies_during_a_join(two: Cluster, delay: float) -> None:
+def test_join_survives_leader_crash(two: Cluster, delay: float) -> None:
     leader, joiner = two[1], two[2]
     wanted = two.join_request(joiner)
     thread = threading.Thread(target=lambda: attempt(joiner, wanted))
@@ -141,14 +140,14 @@ def test_the_leader_dies_during_a_join(two: Cluster, delay: float) -> None:
 
 
 def attempt(joiner: Daemon, wanted: dict[str, object]) -> None:
-    """A join that may well fail."""
+    """Try to join, ignoring failure."""
     try:
         joiner.put("/1.0/cluster", wanted)
     except (ApiError, OSError, ValueError):
         return
 
 
-def test_a_member_moves_to_another_port_while_it_runs(two: Cluster) -> None:
+def test_member_changes_port_live(two: Cluster) -> None:
     joiner = two[2]
     joiner.put("/1.0/cluster", two.join_request(joiner))
     moved = joiner.address.replace(":8443", ":9443")
@@ -162,8 +161,8 @@ def test_a_member_moves_to_another_port_while_it_runs(two: Cluster) -> None:
     assert "/1.0/profiles/moved" in two[1].get("/1.0/profiles")
 
 
-def test_who_is_told_twice_at_once_to_found_a_cluster_can_be_joined(directory: Path) -> None:
-    """Who came too late had taken the key of the cluster away, without which nobody can join."""
+def test_concurrent_bootstraps_leave_joinable_cluster(directory: Path) -> None:
+    """Regression: a losing request must not delete the cluster key."""
     made = Cluster(directory / "twice", 2, f"lxdj{os.getpid() % 1000}", "10.100.0")
     first, wanted = made[1], {"enabled": True, "server_name": "m1"}
     refused: list[str] = []
@@ -190,8 +189,8 @@ def test_who_is_told_twice_at_once_to_found_a_cluster_can_be_joined(directory: P
         made.stop()
 
 
-def test_who_listens_while_a_server_joins_hears_the_cluster_afterwards(two: Cluster) -> None:
-    """A client that waits for the end of an operation of another member would else wait for ever."""
+def test_event_listener_receives_cluster_events_after_join(two: Cluster) -> None:
+    """Otherwise a client that waits for another member's operation would hang."""
     first, joiner = two.members
     heard = joiner.directory.with_name("heard")
     with open(heard, "wb") as output:
@@ -208,13 +207,13 @@ def test_who_listens_while_a_server_joins_hears_the_cluster_afterwards(two: Clus
 
 
 def _websockets(server: Daemon) -> list[str]:
-    """The open connections to a server's socket but our own, which end with each request."""
+    """List the established connections to a server's Unix socket."""
     shown = subprocess.run([*host_of(server).enter, "ss", "-xH"], capture_output=True, text=True, check=True).stdout
     return [line for line in shown.splitlines() if str(server.socket) in line and "ESTAB" in line]
 
 
 def _operation(member: Daemon) -> str:
-    """The id of an operation that a member has ended."""
+    """Run an operation on a member and return its ID."""
     container = {"name": "heard", "source": {"type": "none"}, "devices": ROOT}
     id: str = member.post("/1.0/containers", container)["id"]
     member.delete("/1.0/containers/heard")

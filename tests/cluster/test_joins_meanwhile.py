@@ -1,4 +1,4 @@
-"""Joins during which something else happens, and what one that fails leaves of the server that it was."""
+"""Races and failures during joins, bootstraps and removals."""
 
 import shutil
 import sys
@@ -64,11 +64,13 @@ _VOLUMES = "/1.0/storage-pools/{}/volumes/custom"
 
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """A cluster of one, and a server that will join it. Files DIRECTORY.WORD change what a daemon does. `slow`: its
-    threads' syncs wait. `caught-up`, `parts`: its join waits after that step. `parts-fails`: it fails there. `takes`: a
-    pool on `dir` is taken with what is in it, as those on LVM and ZFS are. `ends`: the daemon is told to end
-    while it closes the store of before. `unsynced`: the exchange of the stores cannot be synced. `key-fails`: it
-    cannot take another key. `emptied`: it waits when it leaves."""
+    """A one-member cluster and a server to join it, with faults enabled by flag files DIRECTORY.WORD.
+
+    `slow` blocks fdatasync in worker threads. `caught-up` and `parts` pause the join after that step, and `parts-fails`
+    fails it there. `takes` reuses a non-empty dir pool, as LVM and ZFS do. `ends` sends SIGTERM while the old database
+    is closed. `unsynced` fails the sync of the database exchange. `key-fails` fails the key replacement. `emptied`
+    pauses a leaving member.
+    """
     made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "j")
     for member in made.members:
         member.program = [sys.executable, "-c", _PROGRAM]
@@ -81,7 +83,7 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
 
 @contextmanager
 def _held(two: Cluster, word: str) -> Iterator[Future[Any]]:
-    """Begins the join, which waits after one of its steps during the block."""
+    """Start the join and pause it after the step `word` during the block."""
     joiner, flag, threads = two[2], Path(f"{two[2].directory}.{word}"), ThreadPoolExecutor()
     flag.touch()
     try:
@@ -100,20 +102,20 @@ def _fail_to_join(two: Cluster) -> None:
     assert not two[2].get("/1.0/cluster")["enabled"]
 
 
-def test_a_join_whose_last_step_is_committed_late_is_not_taken_back(two: Cluster) -> None:
+def test_join_with_late_final_commit_is_not_rolled_back(two: Cluster) -> None:
     first, joiner = two.members
     slow = Path(f"{first.directory}.slow")
     with _held(two, "parts") as join:
         slow.touch()
-    wait([join], 13)  # Longer than two changes are waited for.
+    wait([join], 13)  # Longer than two commit timeouts.
     slow.unlink()
     within(10, "it is a member", lambda: len(first.get("/1.0/cluster/members")) == 2)
     join.result()
     assert joiner.get("/1.0/cluster")["enabled"]
 
 
-def test_a_join_that_fails_leaves_the_data_that_it_found_in_a_pool(two: Cluster) -> None:
-    """A server that has lost its documents joins, to adopt what it has."""
+def test_failed_join_keeps_existing_pool_data(two: Cluster) -> None:
+    """A server that lost its database joins in order to adopt its volumes."""
     data = two[2].directory / "storage-pools/default/custom/lost/data"
     data.parent.mkdir(parents=True)
     data.write_text("precious")
@@ -122,18 +124,18 @@ def test_a_join_that_fails_leaves_the_data_that_it_found_in_a_pool(two: Cluster)
     assert data.read_text() == "precious"
 
 
-def test_a_join_that_fails_leaves_the_pool_that_the_server_had(two: Cluster) -> None:
+def test_failed_join_keeps_existing_pool(two: Cluster) -> None:
     two[2].post("/1.0/storage-pools", POOL)
     _fail_to_join(two)
     two[2].post(_VOLUMES.format("default"), {"name": "after"})
 
 
-def test_a_join_that_fails_removes_the_pool_that_it_made(two: Cluster) -> None:
+def test_failed_join_removes_pool_it_created(two: Cluster) -> None:
     _fail_to_join(two)
     assert not (two[2].directory / "storage-pools/default").exists()
 
 
-def test_a_daemon_that_is_ended_as_the_stores_change_places_keeps_its_own(two: Cluster) -> None:
+def test_sigterm_during_database_exchange_keeps_own_database(two: Cluster) -> None:
     joiner = two[2]
     joiner.post("/1.0/profiles", {"name": "mine"})
     Path(f"{joiner.directory}.ends").touch()
@@ -145,7 +147,7 @@ def test_a_daemon_that_is_ended_as_the_stores_change_places_keeps_its_own(two: C
     assert "/1.0/profiles/mine" in joiner.get("/1.0/profiles")
 
 
-def test_a_joiner_that_cannot_sync_the_exchange_of_the_stores_keeps_its_own(two: Cluster) -> None:
+def test_failed_sync_of_database_exchange_keeps_own_database(two: Cluster) -> None:
     joiner = two[2]
     joiner.post("/1.0/profiles", {"name": "mine"})
     Path(f"{joiner.directory}.unsynced").touch()
@@ -156,7 +158,7 @@ def test_a_joiner_that_cannot_sync_the_exchange_of_the_stores_keeps_its_own(two:
     assert "/1.0/profiles/mine" in joiner.get("/1.0/profiles")
 
 
-def test_a_container_that_is_made_during_a_join_stays(two: Cluster) -> None:
+def test_container_created_during_join_is_kept(two: Cluster) -> None:
     joiner, root = two[2], {"type": "disk", "path": "/", "pool": "own"}
     joiner.post("/1.0/storage-pools", {"name": "own", "driver": "dir"})
     with _held(two, "caught-up") as join:
@@ -166,15 +168,15 @@ def test_a_container_that_is_made_during_a_join_stays(two: Cluster) -> None:
     assert joiner.get("/1.0/containers") == ["/1.0/containers/late"]
 
 
-def test_a_server_with_a_custom_volume_does_not_join(two: Cluster) -> None:
+def test_server_with_custom_volume_cannot_join(two: Cluster) -> None:
     two[2].post("/1.0/storage-pools", {"name": "own", "driver": "dir"})
     two[2].post(_VOLUMES.format("own"), {"name": "mine"})
     with pytest.raises(ApiError, match="still has custom volumes: mine"):
         two[2].put("/1.0/cluster", two.join_request(two[2]))
 
 
-def test_a_removal_whose_first_step_is_committed_late_is_taken_back(two: Cluster) -> None:
-    """There was nothing to take back when it failed. Then the member was leaving for ever, and never voted again."""
+def test_removal_with_late_first_commit_is_rolled_back(two: Cluster) -> None:
+    """Regression: the member must not stay in the leaving phase, where it never votes."""
     first, second = two.members
     two.join(second)
     slow = Path(f"{first.directory}.slow")
@@ -190,8 +192,8 @@ def test_a_removal_whose_first_step_is_committed_late_is_taken_back(two: Cluster
     within(20, "both are members", lambda: phases() == {"member"})
 
 
-def test_who_is_founding_a_cluster_does_not_join_another(two: Cluster) -> None:
-    """The join began when that had ended. It threw the new cluster away, or its key when it failed."""
+def test_join_during_bootstrap_is_rejected(two: Cluster) -> None:
+    """Regression: a queued join must not discard the new cluster or its key."""
     joiner, slow = two[2], Path(f"{two[2].directory}.slow")
     joiner.patch("/1.0", {"config": {"core.https_address": joiner.address}})
     slow.touch()
@@ -208,7 +210,7 @@ def test_who_is_founding_a_cluster_does_not_join_another(two: Cluster) -> None:
 
 
 def _found_in_vain(two: Cluster, word: str, error: str) -> None:
-    """The second server is told that it has founded no cluster, with a flag that stays set."""
+    """Set a fault flag on the second server and check that its bootstrap fails with `error`."""
     config = {"core.https_address": two[2].address, "core.trust_password": PASSWORD}
     two[2].patch("/1.0", {"config": config})
     Path(f"{two[2].directory}.{word}").touch()
@@ -216,7 +218,7 @@ def _found_in_vain(two: Cluster, word: str, error: str) -> None:
         two[2].put("/1.0/cluster", {"enabled": True, "server_name": "own"})
 
 
-def test_who_may_yet_have_founded_a_cluster_does_not_join_another(two: Cluster) -> None:
+def test_join_during_in_doubt_bootstrap_is_rejected(two: Cluster) -> None:
     _found_in_vain(two, "slow", "outcome unknown")
     with ThreadPoolExecutor() as threads:
         join = threads.submit(two[2].put, "/1.0/cluster", two.join_request(two[2]))
@@ -228,8 +230,8 @@ def test_who_may_yet_have_founded_a_cluster_does_not_join_another(two: Cluster) 
 
 
 @pytest.mark.parametrize(("word", "error"), [("slow", "outcome unknown"), ("key-fails", "the host refuses")])
-def test_no_joiner_gets_the_first_members_own_key(two: Cluster, word: str, error: str) -> None:
-    """The founding broke off before that had another one. Whoever was removed later could pose as it."""
+def test_joiner_never_receives_first_member_key(two: Cluster, word: str, error: str) -> None:
+    """After an interrupted bootstrap, a shared key would let a removed member impersonate the first."""
     joiner, first = two.members
     _found_in_vain(two, word, error)
     Path(f"{first.directory}.{word}").unlink()
@@ -241,8 +243,8 @@ def test_no_joiner_gets_the_first_members_own_key(two: Cluster, word: str, error
     assert (joiner.directory / "cluster.key").read_text() != (first.directory / "server.key").read_text()
 
 
-def test_a_removed_member_that_hangs_holds_up_no_removal(two: Cluster) -> None:
-    """Its answer was waited for without end, and with the lock that each later removal needs."""
+def test_hung_member_does_not_block_its_removal(two: Cluster) -> None:
+    """Regression: an unbounded wait for the member would hold the lock that all removals need."""
     two.join(two[2])
     Path(f"{two[2].directory}.emptied").touch()
     two[1].ask("DELETE", "/1.0/cluster/members/m2", timeout=20)

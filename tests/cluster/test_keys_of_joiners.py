@@ -1,4 +1,4 @@
-"""A server that joins with a key which others have: whoever of them is removed could pose as it."""
+"""Member keys must be unique, and an interrupted key replacement must not lock anyone out."""
 
 import shutil
 import sys
@@ -26,7 +26,7 @@ cli.main()
 
 
 def _certified_again(pair: KeyPair, name: x509.Name | None = None) -> KeyPair:
-    """The same key with another certificate, as an authority gives for another name or year."""
+    """Issue a new certificate for the same key."""
     old, key = x509.load_der_x509_certificate(pair.der), serialization.load_pem_private_key(pair.key.encode(), None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)
     times = old.not_valid_before_utc, old.not_valid_after_utc
@@ -37,7 +37,7 @@ def _certified_again(pair: KeyPair, name: x509.Name | None = None) -> KeyPair:
 
 
 @pytest.mark.parametrize("whose", ["cluster", "server"])
-def test_it_is_refused(directory: Path, whose: str) -> None:
+def test_joiner_with_duplicate_key_is_rejected(directory: Path, whose: str) -> None:
     two = Cluster(directory / whose, 2, PREFIX + "j")
     try:
         two.start()[1].found(storage_pools=[POOL])
@@ -45,14 +45,14 @@ def test_it_is_refused(directory: Path, whose: str) -> None:
         assert known is not None
         pair = _certified_again(known)
         two[2].put("/internal/certificate", {"certificate": pair.certificate, "key": pair.key})
-        with pytest.raises(AssertionError, match="needs one of its own"):
+        with pytest.raises(AssertionError, match="needs its own key"):
             two.join(two[2])
         assert len(two[1].get("/1.0/cluster/members")) == 1
     finally:
         two.stop()
 
 
-def test_a_member_does_not_take_the_key_of_another_later(directory: Path) -> None:
+def test_member_cannot_switch_to_key_of_another_member(directory: Path) -> None:
     two = Cluster(directory / "later", 2, PREFIX + "j")
     try:
         two.start().form(storage_pools=[POOL])
@@ -65,7 +65,7 @@ def test_a_member_does_not_take_the_key_of_another_later(directory: Path) -> Non
         two.stop()
 
 
-def test_who_was_let_in_with_the_clusters_key_by_an_older_version_takes_another(directory: Path) -> None:
+def test_member_that_joined_with_cluster_key_replaces_it(directory: Path) -> None:
     two = Cluster(directory / "older", 2, PREFIX + "j")
     two[1].program = [sys.executable, "-c", _OLDER]
     try:
@@ -80,7 +80,7 @@ def test_who_was_let_in_with_the_clusters_key_by_an_older_version_takes_another(
         two.stop()
 
 
-def test_a_removal_by_force_tells_of_a_certificate_that_it_cannot_replace(directory: Path) -> None:
+def test_forced_removal_warns_about_custom_certificate(directory: Path) -> None:
     two = Cluster(directory / "given", 2, PREFIX + "j")
     pair = _certified_again(keypair.make(), x509.Name.from_rfc4514_string("O=Ours"))
     try:
@@ -110,7 +110,7 @@ cli.main()
 
 @pytest.fixture
 def half_changed(directory: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Two members and a server. The leader uses a key that its document has only as the one to come."""
+    """Two members and a standalone server. The leader uses a key that is recorded only as pending."""
     made, pair = Cluster(directory / request.node.name[-8:], 3, PREFIX + "j"), keypair.make()
     for member in made.members:
         member.program = [sys.executable, "-c", _NO_LAST_STEP]
@@ -125,11 +125,11 @@ def half_changed(directory: Path, request: pytest.FixtureRequest) -> Iterator[Cl
         made.stop()
 
 
-def test_a_leader_that_has_not_recorded_its_new_key_is_joined(half_changed: Cluster) -> None:
+def test_join_succeeds_while_leader_key_is_pending(half_changed: Cluster) -> None:
     half_changed.join(half_changed[3])
 
 
-def test_a_leader_that_has_not_recorded_its_new_key_gives_a_lost_store(half_changed: Cluster) -> None:
+def test_resync_succeeds_while_leader_key_is_pending(half_changed: Cluster) -> None:
     lost = half_changed[2]
     lost.post("/1.0/profiles", {"name": "marker"})
     lost.kill()
@@ -157,7 +157,7 @@ cli.main()
 """
 
 
-def test_a_key_that_is_half_in_place_stays_known_when_the_change_is_tried_again(directory: Path) -> None:
+def test_half_installed_key_stays_trusted_after_retry(directory: Path) -> None:
     two = Cluster(directory / "again", 2, PREFIX + "j")
     two[2].program = [sys.executable, "-c", _FILLS]
     try:

@@ -1,4 +1,4 @@
-"""A member that is to take another key while its disk has room for some of the files at most."""
+"""Replacing a member's key on a disk that has room for only some of the files."""
 
 import os
 import sys
@@ -20,7 +20,7 @@ _PAGE = os.sysconf("SC_PAGE_SIZE")
 
 @pytest.fixture
 def small(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
-    """A cluster of one on a small disk, whose own key is the cluster's."""
+    """A one-member cluster on a small disk, whose server key is still the cluster key."""
     made = Cluster(directory / tmp_path.name[-8:], 1, PREFIX + "f")
     first, program = made[1], made[1].program
     first.directory.mkdir(mode=0o711, parents=True)
@@ -37,8 +37,8 @@ def small(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
 
 
 @pytest.mark.parametrize("pages", [0, 1, 2, 3])
-def test_a_member_whose_new_key_does_not_fit_runs_on(small: Daemon, pages: int) -> None:
-    """It ended at each start."""
+def test_member_keeps_running_if_new_key_does_not_fit(small: Daemon, pages: int) -> None:
+    """Regression: the failed replacement must not crash the daemon at every start."""
     (small.directory / "reserve").unlink()
     ballast = fill(small)
     os.truncate(ballast, ballast.stat().st_size - pages * _PAGE)

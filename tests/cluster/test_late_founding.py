@@ -1,4 +1,4 @@
-"""A server that has worked alone before it founds a cluster: its journal begins with no word of one."""
+"""A cluster bootstrapped from a used standalone server, whose Raft log predates the cluster."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from tests.harness.daemons import Cluster
 pytestmark = pytest.mark.slow
 
 
-def test_a_member_has_the_key_of_its_cluster_after_a_restart(directory: Path, tmp_path: Path) -> None:
+def test_member_keeps_cluster_key_after_restart(directory: Path, tmp_path: Path) -> None:
     two = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "l", "10.92.8")
     try:
         two.start()

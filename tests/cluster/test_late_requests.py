@@ -1,4 +1,4 @@
-"""What members ask of each other may be carried out long after it was needed: one of them was held up."""
+"""Requests between members that are delayed until they are obsolete."""
 
 import shutil
 import sys
@@ -39,7 +39,7 @@ cli.main()
 
 @pytest.fixture
 def cluster(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """Three voters, for one test alone."""
+    """Three voters, created anew for each test."""
     made = Cluster(directory / tmp_path.name[-8:], 3, PREFIX + "c")
     try:
         made.start().form()
@@ -50,7 +50,7 @@ def cluster(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
 
 
 def _hold(member: Daemon, step: str, spared: str = "nothing") -> Path:
-    """Has a member wait before a step while a file is there, unless `spared` is among the arguments."""
+    """Make a member pause before `step` while the returned file exists, unless `spared` is an argument."""
     member.end()
     member.program = [sys.executable, "-c", _PROGRAM.format(step=step, spared=spared)]
     member.start().wait_ready()
@@ -60,7 +60,7 @@ def _hold(member: Daemon, step: str, spared: str = "nothing") -> Path:
 
 @contextmanager
 def _held(member: Daemon, step: str, spared: str = "nothing") -> Iterator[None]:
-    """A member does a step that it begins in the block only after that."""
+    """Delay a step that a member starts during the block until the block ends."""
     flag = _hold(member, step, spared)
     try:
         yield
@@ -75,7 +75,7 @@ def _lose_store(member: Daemon) -> Daemon:
     return member.start()
 
 
-def test_a_server_that_has_joined_again_is_not_reset_for_its_removal_of_before(cluster: Cluster) -> None:
+def test_delayed_reset_spares_rejoined_server(cluster: Cluster) -> None:
     _first, slow, removed = cluster.members
     with ThreadPoolExecutor() as threads, _held(slow, "Removals._tell_reset"):
         threads.submit(slow.delete, f"/1.0/cluster/members/{removed.name}")
@@ -84,7 +84,7 @@ def test_a_server_that_has_joined_again_is_not_reset_for_its_removal_of_before(c
     assert removed.get("/1.0/cluster")["enabled"]
 
 
-def test_a_lost_store_is_fetched_though_a_member_knows_the_server_by_its_number_of_before(cluster: Cluster) -> None:
+def test_resync_succeeds_when_peer_knows_old_member_id(cluster: Cluster) -> None:
     first, away, lost = cluster.members
     with _held(away, "Membership.refetch"):
         away.end()
@@ -101,7 +101,7 @@ def test_a_lost_store_is_fetched_though_a_member_knows_the_server_by_its_number_
     lost.wait_ready()
 
 
-def test_a_reset_of_before_does_not_end_a_removal_that_may_yet_fail(cluster: Cluster) -> None:
+def test_delayed_reset_does_not_complete_later_removal(cluster: Cluster) -> None:
     first, slow, removed = cluster.members
     with ThreadPoolExecutor() as threads, _held(first, "Removals._until"):
         with _held(slow, "Removals._tell_reset"):
@@ -113,13 +113,13 @@ def test_a_reset_of_before_does_not_end_a_removal_that_may_yet_fail(cluster: Clu
         assert removed.get("/1.0/cluster")["enabled"]
 
 
-def test_a_loss_that_is_told_after_the_return_takes_no_vote(cluster: Cluster) -> None:
-    """The third voter has just died: without that vote there is no majority."""
+def test_delayed_resync_request_does_not_demote_voter(cluster: Cluster) -> None:
+    """The third voter has just crashed, so a demotion would lose quorum."""
     first, slow, lost = cluster.members
     with _held(slow, "Membership.refetch", spared="unknown"):
         _lose_store(lost).wait_ready(40)
         within(15, "it votes", lambda: len(voters(slow)) == 3)
-        while (leader := cluster.leader()) is not slow:  # Who leads keeps its vote anyway.
+        while (leader := cluster.leader()) is not slow:  # A leader keeps its vote anyway.
             leader.kill()
             leader.start().wait_ready()
         first.kill()
@@ -127,7 +127,7 @@ def test_a_loss_that_is_told_after_the_return_takes_no_vote(cluster: Cluster) ->
     assert len(voters(slow)) == 3
 
 
-def test_a_member_that_is_removed_while_it_fetches_its_store_says_what_to_do(cluster: Cluster) -> None:
+def test_member_removed_during_resync_logs_remedy(cluster: Cluster) -> None:
     first, _second, lost = cluster.members
     with _held(lost, "Refetch._dial"):
         _lose_store(lost)

@@ -1,4 +1,4 @@
-"""Work that a failing driver or a dead daemon has left halfway meets the next request, or old documents."""
+"""Interrupted work that collides with a later request or with a stale database."""
 
 import signal
 import time
@@ -89,7 +89,7 @@ def three(directory: Path) -> Iterator[Cluster]:
 
 @contextmanager
 def at(member: Daemon, step: str) -> Iterator[Path]:
-    """The step lasts, or fails, during the block. The file has words once it was reached."""
+    """Pause or fail a step during the block. The yielded file is non-empty once the step is reached."""
     (flag := Path(f"{member.directory}.{step}")).touch()
     try:
         yield flag
@@ -102,7 +102,7 @@ def mark(member: Daemon, name: str) -> Path:
 
 
 def make(member: Daemon, name: str) -> None:
-    """With the snapshot `s`."""
+    """Create a container with a marker file and the snapshot `s`."""
     member.post(f"/1.0/containers?target={member.name}", {"name": name, "source": {"type": "none"}})
     mark(member, name).write_text(name)
     member.post(f"/1.0/containers/{name}/snapshots", {"name": "s"})
@@ -121,7 +121,7 @@ def die_at(member: Daemon, step: str, method: str, path: str, body: object = Non
 
 
 @pytest.mark.parametrize("then", ["restart", "rename", "update"])
-def test_a_rename_that_cannot_be_taken_back_is_remembered(three: Cluster, then: str) -> None:
+def test_failed_container_rename_rollback_is_retried(three: Cluster, then: str) -> None:
     make(member := three[2], name := f"a-{then}")
     with at(member, "silent"), pytest.raises(ApiError, match="timed out"):
         member.post(f"/1.0/containers/{name}", {"name": f"b-{then}"})
@@ -138,7 +138,7 @@ def test_a_rename_that_cannot_be_taken_back_is_remembered(three: Cluster, then: 
 
 
 @pytest.mark.parametrize("then", ["restart", "rename"])
-def test_so_is_that_of_a_snapshot(three: Cluster, then: str) -> None:
+def test_failed_snapshot_rename_rollback_is_retried(three: Cluster, then: str) -> None:
     make(member := three[2], name := f"d-{then}")
     with at(member, "silent"), pytest.raises(ApiError, match="timed out"):
         member.post(f"/1.0/containers/{name}/snapshots/s", {"name": "t"})
@@ -149,7 +149,7 @@ def test_so_is_that_of_a_snapshot(three: Cluster, then: str) -> None:
     assert mark(member, f"{name}/{'s' if then == 'restart' else 'u'}").exists()
 
 
-def test_a_rename_waits_for_what_the_daemon_before_has_left(three: Cluster) -> None:
+def test_rename_waits_for_crash_recovery(three: Cluster) -> None:
     make(member := three[2], "e")
     die_at(member, "renamed", "POST", "/1.0/containers/e", {"name": "f"})
     with ThreadPoolExecutor() as pool, at(member, "finish") as flag:
@@ -160,8 +160,8 @@ def test_a_rename_waits_for_what_the_daemon_before_has_left(three: Cluster) -> N
     assert mark(member.wait_ready(), "g").exists()
 
 
-def test_a_deletion_that_was_left_removes_nothing_of_who_has_the_name_by_then(three: Cluster) -> None:
-    """The client repeats it, and gives the name to another container, while the daemon has not come to it."""
+def test_recovered_delete_spares_container_that_reuses_name(three: Cluster) -> None:
+    """The client repeats the delete and reuses the name before crash recovery reaches it."""
     for name in ("old", "new"):
         make(member := three[2], name)
     die_at(member, "remove", "DELETE", "/1.0/containers/old")
@@ -179,8 +179,8 @@ def test_a_deletion_that_was_left_removes_nothing_of_who_has_the_name_by_then(th
     assert [path.read_text() for name in ("old", "new") if (path := mark(member, name)).exists()] == ["new"]
 
 
-def test_old_documents_remove_no_image(three: Cluster, image: bytes) -> None:
-    """A member that starts alone does not know what is committed of its log. So it is after a power cut."""
+def test_stale_database_does_not_delete_image(three: Cluster, image: bytes) -> None:
+    """A member that starts without quorum, as after a power loss, does not know its commit index."""
     leader, fingerprint = three.leader(), sha256(image).hexdigest()
     others = [member for member in three.members if member is not leader]
     with ThreadPoolExecutor() as pool:
@@ -194,7 +194,7 @@ def test_old_documents_remove_no_image(three: Cluster, image: bytes) -> None:
             member.kill()
     with at(leader, "finish") as flag:
         leader.start().wait_ready_without_quorum()
-        within(20, "it has gone on alone", lambda: "this start is not recorded yet" in leader.output())
+        within(20, "it has gone on alone", lambda: "cannot record the daemon start" in leader.output())
         others[0].start()
         within(20, "it finishes what was left", flag.read_text)
     others[1].start()
@@ -203,7 +203,7 @@ def test_old_documents_remove_no_image(three: Cluster, image: bytes) -> None:
 
 
 def start_alone_in_a_deletion(three: Cluster, member: Daemon, path: str, make_again: Callable[[], object]) -> None:
-    """The member's log stalls while something is deleted and made again, and all fall. It is the first to start."""
+    """Stall a member's log during a delete and recreate, kill all members, and start that member first."""
     with ThreadPoolExecutor() as pool, ExitStack() as later:
         with at(member, "purge"):
             asked = pool.submit(member.delete, path)
@@ -227,7 +227,7 @@ def follower(three: Cluster) -> Daemon:
     return next(member for member in three.members if member is not leader)
 
 
-def test_a_deletion_in_old_documents_removes_no_later_volume(three: Cluster) -> None:
+def test_stale_delete_spares_recreated_volume(three: Cluster) -> None:
     member, volumes = follower(three), "/1.0/storage-pools/default/volumes"
 
     def create() -> None:
@@ -240,7 +240,7 @@ def test_a_deletion_in_old_documents_removes_no_later_volume(three: Cluster) -> 
     assert list(member.mounted.glob("storage-pools/default/custom/*v/mark"))
 
 
-def test_nor_a_later_pool(three: Cluster) -> None:
+def test_stale_delete_spares_recreated_pool(three: Cluster) -> None:
     member, pools = follower(three), "/1.0/storage-pools"
 
     def create() -> None:
@@ -261,13 +261,13 @@ def upload_anew(member: Daemon, image: bytes) -> str:
     return path
 
 
-def test_nor_an_image_that_was_uploaded_again(three: Cluster, image: bytes) -> None:
+def test_stale_delete_spares_reuploaded_image(three: Cluster, image: bytes) -> None:
     path = upload_anew(member := follower(three), image)
     start_alone_in_a_deletion(three, member, path, lambda: member.post("/1.0/images", image))
     assert member.request("GET", f"{path}/export")[2] == image
 
 
-def test_an_upload_in_doubt_keeps_its_files_from_the_deletion_before(three: Cluster, image: bytes) -> None:
+def test_earlier_delete_spares_files_of_in_doubt_upload(three: Cluster, image: bytes) -> None:
     path = upload_anew(leader := three.leader(), image)
     others = [member for member in three.members if member is not leader]
     with ThreadPoolExecutor() as pool:
@@ -288,7 +288,7 @@ def test_an_upload_in_doubt_keeps_its_files_from_the_deletion_before(three: Clus
     assert leader.request("GET", f"{path}/export")[2] == image
 
 
-def test_a_half_renamed_snapshot_follows_its_container(three: Cluster) -> None:
+def test_half_renamed_snapshot_follows_container_rename(three: Cluster) -> None:
     make(member := three[2], "h")
     with at(member, "silent"), pytest.raises(ApiError, match="timed out"):
         member.post("/1.0/containers/h/snapshots/s", {"name": "t"})
@@ -297,8 +297,8 @@ def test_a_half_renamed_snapshot_follows_its_container(three: Cluster) -> None:
     assert mark(member, "i/s").exists()
 
 
-def test_old_documents_have_no_files_shifted_twice(three: Cluster, image: bytes) -> None:
-    """They lack the shift that the daemon before has made, and its note has gone."""
+def test_stale_database_does_not_shift_files_twice(three: Cluster, image: bytes) -> None:
+    """The stale database lacks the previous daemon's ID shift, whose intent record is already deleted."""
     member, url = follower(three), "/1.0/containers/shifted"
     source = {"type": "image", "fingerprint": upload_anew(member, image).rpartition("/")[2]}
     member.post(f"/1.0/storage-pools/default/volumes?target={member.name}", {"name": "owned", "type": "custom"})

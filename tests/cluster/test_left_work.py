@@ -1,4 +1,4 @@
-"""Work on containers that a former daemon has left, and that the host refuses, does not end the next daemon."""
+"""The daemon starts even if it cannot finish work that a previous daemon process left behind."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -37,7 +37,7 @@ def dead(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
         made.stop()
 
 
-def test_a_rename_in_a_pool_that_has_become_read_only_waits_for_a_later_daemon(dead: Daemon) -> None:
+def test_rename_in_read_only_pool_is_retried_at_next_start(dead: Daemon) -> None:
     id = View(recovery.read(dead.directory / "raft").state).named(CONTAINERS, "c1")[0]
     volumes, program = dead.directory / "storage-pools/default/containers", dead.program
     Notes(dead.directory / "notes").put(VOLUMES, id, VolumeWork("rename", "default", "c1", "c2"))
@@ -50,26 +50,26 @@ def test_a_rename_in_a_pool_that_has_become_read_only_waits_for_a_later_daemon(d
     assert [path.name for path in volumes.iterdir()] == ["c1"]
 
 
-def test_what_a_move_has_left_and_cannot_be_removed_waits_for_a_later_daemon(dead: Daemon) -> None:
+def test_failed_move_cleanup_is_kept_for_next_start(dead: Daemon) -> None:
     notes = Notes(dead.directory / "notes")
     notes.put(MOVES, "gone", Move("receive", "default", "c2", []))
-    (dead.directory / "containers/c2").mkdir()  # In the place of its link.
+    (dead.directory / "containers/c2").mkdir()  # A directory in place of the symlink makes the cleanup fail.
     dead.start().wait_ready()
     assert notes.names(MOVES) == ["gone"]
 
 
 def leave_a_rename_and_take_the_name(dead: Daemon) -> None:
-    """A daemon cannot end the rename of `c1` to `c2`. Later it makes another container `c2`."""
+    """Leave a rename of `c1` to `c2` that recovery cannot finish, then create another `c2`."""
     id = View(recovery.read(dead.directory / "raft").state).named(CONTAINERS, "c1")[0]
     Notes(dead.directory / "notes").put(VOLUMES, id, VolumeWork("rename", "default", "c1", "c2"))
-    (dead.directory / "containers/c2").mkdir()  # In the place of its link.
+    (dead.directory / "containers/c2").mkdir()  # A directory in place of the symlink makes the recovery fail.
     dead.start().wait_ready()
     (dead.directory / "containers/c2").rmdir()
     dead.post("/1.0/containers", {"name": "c2", "source": {"type": "none"}})
 
 
-def test_a_rename_that_was_left_is_dropped_once_its_container_is_in_another_pool(dead: Daemon) -> None:
-    """The next daemon gave `c1` the volume of `c2`."""
+def test_pending_rename_is_dropped_after_move_to_another_pool(dead: Daemon) -> None:
+    """Regression: recovery must not give `c1` the volume of `c2`."""
     leave_a_rename_and_take_the_name(dead)
     for member in ("?target=m1", ""):
         dead.post(f"/1.0/storage-pools{member}", {"name": "other", "driver": "dir"})
@@ -80,11 +80,11 @@ def test_a_rename_that_was_left_is_dropped_once_its_container_is_in_another_pool
     assert (dead.directory / "containers/c1").resolve().parent.parent.name == "other"
 
 
-def test_a_rename_that_was_left_does_not_have_another_container_deleted(dead: Daemon) -> None:
-    """The next daemon gave the volume of `c2` the name `c1`, and then finished the deletion of that."""
+def test_pending_rename_does_not_delete_another_container(dead: Daemon) -> None:
+    """Regression: recovery must not rename the volume of `c2` to `c1` and then delete it."""
     leave_a_rename_and_take_the_name(dead)
     (link := dead.directory / "containers/c1").unlink()
-    link.mkdir()  # The deletion ends after the volume has gone, as by a crash.
+    link.mkdir()  # The delete fails after removing the volume, as in a crash.
     with pytest.raises(ApiError):
         dead.delete("/1.0/containers/c1")
     link.rmdir()
@@ -93,7 +93,7 @@ def test_a_rename_that_was_left_does_not_have_another_container_deleted(dead: Da
     assert (dead.directory / "storage-pools/default/containers/c2/rootfs").is_dir()
 
 
-def test_a_volume_whose_rename_fails_keeps_no_other_from_its_name(dead: Daemon) -> None:
+def test_failed_volume_rename_does_not_block_other_recoveries(dead: Daemon) -> None:
     dead.start().wait_ready()
     for name in ("a", "b"):
         dead.post("/1.0/storage-pools/default/volumes/custom", {"name": name})
@@ -111,8 +111,8 @@ def test_a_volume_whose_rename_fails_keeps_no_other_from_its_name(dead: Daemon) 
     assert notes.names(_RENAMES) == [first[0]]
 
 
-def test_nothing_is_made_of_a_container_whose_shift_has_failed(dead: Daemon) -> None:
-    """What was made had half of its owners wrong for good, and so had a container that was moved."""
+def test_partially_shifted_container_cannot_be_copied_or_moved(dead: Daemon) -> None:
+    """The result would permanently have the wrong ownership on some files."""
     id = View(recovery.read(dead.directory / "raft").state).named(CONTAINERS, "c1")[0]
     shifted = '[{"Isuid":true,"Isgid":true,"Hostid":200000,"Nsid":0,"Maprange":65536}]'
     Notes(dead.directory / "notes").put(SHIFTS, id, Shift("[]", shifted))
@@ -128,12 +128,12 @@ def test_nothing_is_made_of_a_container_whose_shift_has_failed(dead: Daemon) -> 
         ("containers/c1", {"migration": True, "pool": "other"}),
         ("images", {"source": {"type": "container", "name": "c1"}}),
     ):
-        with pytest.raises(ApiError, match="are half changed"):
+        with pytest.raises(ApiError, match="UID/GID shift .* was interrupted"):
             dead.post(f"/1.0/{path}", body)
 
 
-def test_a_pool_that_is_still_being_removed_keeps_no_other_from_going(dead: Daemon) -> None:
-    """The search for unknown data asked for it by its name, which is free by then. The status failed too."""
+def test_pool_being_deleted_does_not_block_other_deletes(dead: Daemon) -> None:
+    """Regression: the orphan scan must not look up a pool by a name that is already released."""
     dead.start().wait_ready()
     for name in ("slow", "other"):
         for member in ("?target=m1", ""):

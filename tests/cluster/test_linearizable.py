@@ -1,11 +1,11 @@
-"""What one member has acknowledged is there for every request that follows, through whichever member."""
+"""An acknowledged write is visible to every later request through any member."""
 
 from itertools import cycle
 
 from tests.harness.daemons import Cluster
 
 
-def test_what_was_made_through_one_member_is_changed_and_deleted_through_another_at_once(cluster: Cluster) -> None:
+def test_write_is_immediately_visible_to_writes_on_other_members(cluster: Cluster) -> None:
     leader = cluster.leader()
     followers = cycle(member for member in cluster.members if member is not leader)
     for number in range(60):

@@ -1,4 +1,4 @@
-"""Logins by an identity server, with the real client (spec/security.md 6)."""
+"""Candid (macaroon) authentication."""
 
 import json
 import os
@@ -27,7 +27,7 @@ KEYS = ("candid.api.url", "candid.api.key", "candid.domains", "candid.expiry", "
 
 @pytest.fixture
 def candid(cluster: Cluster) -> Iterator[Identity]:
-    """An identity server that the cluster believes."""
+    """A Candid server that the cluster trusts."""
     with identity.serve(host_of(cluster[1]), USERS) as made:
         configure(cluster[1], **{"candid.api.url": made.url, "candid.api.key": made.public_key})
         yield made
@@ -39,7 +39,7 @@ def configure(member: Daemon, **config: str) -> None:
 
 
 def ask(member: Daemon, path: str, *headers: str, method: str = "GET") -> tuple[int, Any]:
-    """(status, answer) of a request over TLS with no certificate, as from a client that wants to log in."""
+    """Send a bakery request without a client certificate and return the status and the body."""
     given = ("Bakery-Protocol-Version: 3", "X-LXD-authenticated: true", *headers)
     options = [word for header in given for word in ("-H", header)]
     shown = run(
@@ -51,7 +51,7 @@ def ask(member: Daemon, path: str, *headers: str, method: str = "GET") -> tuple[
 
 
 def log_in(member: Daemon, candid: Identity, name: str) -> str:
-    """The header that a client sends once it has logged in at a member."""
+    """Log in at a member and return the resulting Cookie header."""
     status, answer = ask(member, "/1.0")
     assert (status, answer["Code"]) == (401, "macaroon discharge required")
     candid.log_in(name, candid.users[name])
@@ -59,7 +59,7 @@ def log_in(member: Daemon, candid: Identity, name: str) -> str:
 
 
 def discharged(candid: Identity, answer: Any, token: str) -> list[Any]:
-    """The macaroon of an answer with its discharge."""
+    """Return the macaroon of a response together with its discharge."""
 
     def get(caveat: Any, payload: bytes) -> Any:
         fields = {
@@ -74,7 +74,7 @@ def discharged(candid: Identity, answer: Any, token: str) -> list[Any]:
 
 
 def add_remote(member: Daemon, password: str = "secret") -> None:
-    """Has the client on a member log in there, as the remote `corp`. It asks for the password first."""
+    """Add a member as the remote `corp` with Candid authentication. `lxc` prompts for the password first."""
     add = ("remote", "add", "corp", f"https://{member.address}", "--accept-certificate", "--auth-type=candid")
     member.lxc(*add, stdin=f"{password}\nalice@example\n".encode())
 
@@ -85,7 +85,7 @@ def cookie(macaroons: list[Any]) -> str:
 
 
 @pytest.mark.extension("macaroon_authentication", "candid_authentication", "candid_config_key")
-def test_the_client_logs_in_and_works(cluster: Cluster, cluster_fingerprint: str, candid: Identity) -> None:
+def test_lxc_logs_in_with_password(cluster: Cluster, cluster_fingerprint: str, candid: Identity) -> None:
     with pytest.raises(AssertionError, match="invalid credentials"):
         add_remote(cluster[2], "wrong")
     add_remote(cluster[2])
@@ -100,7 +100,7 @@ def test_the_client_logs_in_and_works(cluster: Cluster, cluster_fingerprint: str
     cluster[2].lxc("remote", "remove", "corp")
 
 
-def test_the_client_logs_in_by_a_browser(cluster: Cluster, candid: Identity, tmp_path: Path) -> None:
+def test_lxc_logs_in_with_browser(cluster: Cluster, candid: Identity, tmp_path: Path) -> None:
     candid.by_browser = True
     browser = tmp_path / "xdg-open"
     browser.write_text('#!/bin/sh\nexec curl -s "$1&username=alice%40example&password=secret"\n')
@@ -113,7 +113,7 @@ def test_the_client_logs_in_by_a_browser(cluster: Cluster, candid: Identity, tmp
     cluster[3].lxc("remote", "remove", "corp")
 
 
-def test_a_login_is_good_at_every_member_and_at_no_other_server(
+def test_login_is_valid_on_all_members_but_not_other_servers(
     cluster: Cluster, server: Daemon, candid: Identity
 ) -> None:
     login = log_in(cluster[1], candid, "alice@example")
@@ -129,7 +129,7 @@ def test_a_login_is_good_at_every_member_and_at_no_other_server(
     assert json.loads(shown)["value"] == "(hidden)"
 
 
-def test_certificates_count_as_before(cluster: Cluster, candid: Identity, tmp_path: Path) -> None:
+def test_client_certificates_still_work(cluster: Cluster, candid: Identity, tmp_path: Path) -> None:
     pair = make()
     save(tmp_path, "client", pair)
     cluster[1].post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
@@ -141,7 +141,7 @@ def test_certificates_count_as_before(cluster: Cluster, candid: Identity, tmp_pa
     cluster[1].delete(f"/1.0/certificates/{pair.fingerprint}")
 
 
-def test_the_older_setting_works_and_the_key_is_asked_for(server: Daemon) -> None:
+def test_legacy_macaroon_endpoint_fetches_public_key(server: Daemon) -> None:
     with identity.serve(Host(host_of(server).namespace, "127.0.0.1"), USERS) as near:
         configure(server, **{"core.macaroon.endpoint": near.url})
         status, shown = ask(server, "/1.0", log_in(server, near, "eve@elsewhere"))
@@ -150,13 +150,13 @@ def test_the_older_setting_works_and_the_key_is_asked_for(server: Daemon) -> Non
 
 
 @pytest.mark.parametrize("version", ["0", "-1"])
-def test_a_version_that_the_bakery_cannot_make_gets_the_first(cluster: Cluster, candid: Identity, version: str) -> None:
+def test_invalid_bakery_version_still_gets_challenge(cluster: Cluster, candid: Identity, version: str) -> None:
     words = ["curl", "-sk", "-w", "%{http_code}", "-o", "/dev/null", "-H", "X-LXD-authenticated: true"]
     words += ["-H", f"Bakery-Protocol-Version: {version}", f"https://{cluster[1].address}/1.0"]
     assert run(*host_of(cluster[1]).enter, *words) == "401"
 
 
-def test_who_has_no_discharge_gets_nothing(cluster: Cluster, candid: Identity) -> None:
+def test_undischarged_or_forged_macaroon_is_rejected(cluster: Cluster, candid: Identity) -> None:
     _status, answer = ask(cluster[1], "/1.0")
     undischarged = cookie([bakery.Macaroon.from_dict(answer["Info"]["Macaroon"]).macaroon])
     for header in (undischarged, "Cookie: macaroon-auth=e30=", "Cookie: macaroon-auth=W1tbMV1dXQ==", "Macaroons: x"):
@@ -171,7 +171,7 @@ def test_who_has_no_discharge_gets_nothing(cluster: Cluster, candid: Identity) -
 
 
 @pytest.mark.extension("candid_config")
-def test_domains_and_expiry_hold(cluster: Cluster, candid: Identity) -> None:
+def test_domains_and_expiry_are_enforced(cluster: Cluster, candid: Identity) -> None:
     configure(cluster[1], **{"candid.domains": "example, other", "candid.expiry": "6"})
     assert ask(cluster[1], "/1.0", log_in(cluster[1], candid, "eve@elsewhere"))[0] == 401
     login, begun = log_in(cluster[2], candid, "alice@example"), time.monotonic()
@@ -180,13 +180,13 @@ def test_domains_and_expiry_hold(cluster: Cluster, candid: Identity) -> None:
     assert time.monotonic() - begun > 4
 
 
-def test_other_settings_end_all_logins_and_what_they_listen_to(cluster: Cluster, candid: Identity) -> None:
+def test_candid_config_change_ends_logins_and_event_streams(cluster: Cluster, candid: Identity) -> None:
     login = log_in(cluster[1], candid, "alice@example")
     add_remote(cluster[2])
     with Monitor(cluster[2], "logging", lambda: touch(cluster[2]), "corp:") as monitor:
         touch(cluster[1])
         time.sleep(0.5)
-        assert not monitor.has_ended  # Other settings are none of its business.
+        assert not monitor.has_ended  # Unrelated settings do not end the login.
         configure(cluster[3], **{"candid.domains": "example"})
         within(5, "nobody listens any more", lambda: monitor.has_ended)
     assert ask(cluster[1], "/1.0", login)[0] == 401
@@ -194,18 +194,18 @@ def test_other_settings_end_all_logins_and_what_they_listen_to(cluster: Cluster,
 
 
 def touch(member: Daemon) -> None:
-    """Changes the settings twice, of which the log tells."""
+    """Change a setting twice to produce log events."""
     for hosts in ("nothing", ""):
         configure(member, **{"core.proxy_ignore_hosts": hosts})
 
 
-def test_an_identity_server_that_is_away_holds_up_nobody(cluster: Cluster, candid: Identity) -> None:
-    # Nobody answers at this address, and nobody refuses.
+def test_unreachable_candid_server_fails_fast(cluster: Cluster, candid: Identity) -> None:
+    # Packets to this address are dropped silently.
     configure(cluster[1], **{"candid.api.url": "https://10.94.0.77", "candid.api.key": ""})
     begun = time.monotonic()
     status, answer = ask(cluster[1], "/1.0")
     assert (status, answer["error_code"]) == (503, 503)
-    assert "https://10.94.0.77" in answer["error"] and "nobody can log in" in answer["error"]
+    assert "https://10.94.0.77" in answer["error"] and "Login is unavailable" in answer["error"]
     assert time.monotonic() - begun < unhurried(8)
     begun = time.monotonic()
     assert ask(cluster[1], "/1.0")[0] == 503
@@ -216,20 +216,20 @@ def test_an_identity_server_that_is_away_holds_up_nobody(cluster: Cluster, candi
     ("config", "words"),
     [
         ({"candid.api.url": "http://192.0.2.1", "candid.api.key": ""}, "set candid.api.key"),
-        ({"core.macaroon.endpoint": "example"}, "it must be a URL"),
+        ({"core.macaroon.endpoint": "example"}, "value must be a URL"),
         ({"candid.api.key": "bm9uZQ=="}, "wrong length for key"),
         ({"candid.expiry": "0"}, "greater than '0'"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(cluster: Cluster, config: dict[str, str], words: str) -> None:
+def test_invalid_candid_config_is_rejected(cluster: Cluster, config: dict[str, str], words: str) -> None:
     with pytest.raises(ApiError, match=words) as refused:
         configure(cluster[1], **config)
     assert refused.value.code == 400
     assert not set(KEYS) & set(cluster[2].get("/1.0")["config"])
 
 
-def test_an_identity_server_that_is_believed_no_more_lets_nobody_in(server: Daemon) -> None:
-    """Somebody may be about to be sent there when the settings change."""
+def test_replaced_candid_server_grants_no_access(server: Daemon) -> None:
+    """The settings change while a challenge for the old server is being prepared."""
     with identity.serve(Host(host_of(server).namespace, "127.0.0.1"), USERS) as former, ThreadPoolExecutor() as threads:
         former.patience = 2.0
         url = former.url.replace("127.0.0.1", "localhost")  # A name whose key the server does not know yet.
@@ -242,5 +242,5 @@ def test_an_identity_server_that_is_believed_no_more_lets_nobody_in(server: Daem
         former.log_in("alice@example", "secret")
         shown = cookie(discharged(former, answer, "token of alice@example")) if status == 401 else "Cookie: none"
         assert ask(server, "/1.0", shown)[0] == 401
-        assert (status, answer["error"]) == (503, "Whoever may log in has just changed: try again")
+        assert (status, answer["error"]) == (503, "The login configuration has just changed: try again")
     configure(server, **dict.fromkeys(KEYS, ""))

@@ -1,4 +1,4 @@
-"""Containers and volumes on LVM, through a real daemon (spec/storage.md). Needs thin pools: scripts/uml has them."""
+"""Containers and custom volumes on LVM. Requires thin pools, which scripts/uml provides."""
 
 import subprocess
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ POOL = "/1.0/storage-pools/thin"
 
 @pytest.fixture(scope="module")
 def server(directory: Path) -> Iterator[Daemon]:
-    """One server without a network: the kernel of scripts/uml has no bridges of ours."""
+    """A server without a network, since the kernel of scripts/uml does not support managed bridges."""
     made = Cluster(directory / "s", 1, PREFIX + "l")
     try:
         yield made.start()[1]
@@ -29,50 +29,50 @@ def server(directory: Path) -> Iterator[Daemon]:
 
 @pytest.fixture
 def pool(server: Daemon) -> Iterator[Daemon]:
-    """A server with the pool `thin`; all that tests make there is removed."""
+    """A server with the LVM pool `thin`, which is deleted afterwards with its contents."""
     require_thin_pools()
     with made_on(server, "thin", "lvm", {"size": "4GiB"}) as made:
         yield made
 
 
 def launch(server: Daemon, fingerprint: str, **root: str) -> None:
-    """c1 runs on the pool."""
+    """Create and start c1 on the pool."""
     create(server, "thin", "c1", fingerprint, **root)
     start(server)
 
 
 def run(server: Daemon, *command: str) -> int:
-    """The exit status of a command in c1."""
+    """Run a command in c1 and return its exit status."""
     status: int = server.post(f"{C1}/exec", {"command": command})["metadata"]["return"]
     return status
 
 
-def test_a_container_is_put_back_after_a_restart_of_the_daemon(pool: Daemon, fingerprint: str) -> None:
+def test_snapshot_restore_after_daemon_restart(pool: Daemon, fingerprint: str) -> None:
     launch(pool, fingerprint)
     put_back_after_a_restart(pool)
 
 
-def test_a_container_leaves_the_host_control_groups(pool: Daemon, fingerprint: str) -> None:
-    """The kernel has 65,535. The test is here for the kernel of scripts/uml, which has version 2 of them alone."""
+def test_container_cgroup_count_is_limited(pool: Daemon, fingerprint: str) -> None:
+    """The kernel allows 65,535 cgroups. This test is here because scripts/uml has pure cgroup v2."""
     launch(pool, fingerprint)
     assert groups_of(pool, "c1").read("", "cgroup.max.descendants") == "4096"
 
 
 @pytest.mark.extension("storage_lvm_lv_resizing")
-def test_a_root_disk_has_its_size(pool: Daemon, fingerprint: str) -> None:
+def test_root_disk_size_is_enforced_and_can_grow(pool: Daemon, fingerprint: str) -> None:
     launch(pool, fingerprint, size="200MiB")
     fill = ("dd", "if=/dev/zero", "of=/root/large", "bs=1M", "count=250")
     assert run(pool, *fill) != 0
     disk = pool.get(C1)["devices"]["root"]
     pool.patch(C1, {"devices": {"root": disk | {"size": "400MiB"}}})
     assert run(pool, *fill) == 0
-    with pytest.raises(ApiError, match="is in use: stop what uses it"):
+    with pytest.raises(ApiError, match="is in use. Stop whatever uses it"):
         pool.patch(C1, {"devices": {"root": disk | {"size": "300MiB"}}})
     assert run(pool, *fill) == 0
 
 
 @pytest.mark.extension("storage_lvm_mount_options")
-def test_a_volume_is_mounted_with_its_options(pool: Daemon) -> None:
+def test_volume_is_mounted_with_its_options(pool: Daemon) -> None:
     volumes = f"{POOL}/volumes/custom"
     pool.post(volumes, {"name": "data", "config": {"size": "64MiB", "block.mount_options": "noatime,discard"}})
     assert "noatime" in _mounted(pool, "custom/default_data", "OPTIONS").split(",")
@@ -82,7 +82,7 @@ def test_a_volume_is_mounted_with_its_options(pool: Daemon) -> None:
     pool.delete(f"{volumes}/renamed")
 
 
-def test_a_container_keeps_its_mount_options_when_it_is_restored(pool: Daemon, fingerprint: str) -> None:
+def test_restore_keeps_mount_options(pool: Daemon, fingerprint: str) -> None:
     create(pool, "thin", "c1", fingerprint)
     pool.post(f"{C1}/snapshots", {"name": "s1"})
     pool.patch(f"{POOL}/volumes/container/c1", {"config": {"block.mount_options": "noatime"}})
@@ -92,7 +92,7 @@ def test_a_container_keeps_its_mount_options_when_it_is_restored(pool: Daemon, f
 
 @pytest.mark.extension("storage_block_filesystem_btrfs")
 @pytest.mark.parametrize("kind", ["btrfs", "xfs"])
-def test_volumes_have_the_file_system_that_is_asked_for(pool: Daemon, fingerprint: str, kind: str) -> None:
+def test_volume_uses_configured_file_system(pool: Daemon, fingerprint: str, kind: str) -> None:
     pool.patch(POOL, {"config": {"volume.block.filesystem": kind}})
     launch(pool, fingerprint, size="400MiB")
     assert _mounted(pool, "containers/c1", "FSTYPE") == kind
@@ -109,7 +109,7 @@ def test_volumes_have_the_file_system_that_is_asked_for(pool: Daemon, fingerprin
 
 @pytest.mark.extension("storage_lvm_vg_rename")
 @pytest.mark.extension("storage_lvm_thinpool_rename")
-def test_the_group_and_its_thin_pool_get_other_names(pool: Daemon, fingerprint: str) -> None:
+def test_volume_group_and_thin_pool_can_be_renamed(pool: Daemon, fingerprint: str) -> None:
     launch(pool, fingerprint)
     pool.patch(POOL, {"config": {"lvm.vg_name": "lxdn-renamed"}})
     pool.patch(POOL, {"config": {"lvm.thinpool_name": "pool2"}})
@@ -121,7 +121,7 @@ def test_the_group_and_its_thin_pool_get_other_names(pool: Daemon, fingerprint: 
 
 
 def _mounted(server: Daemon, path: str, column: str, *options: str) -> str:
-    """What findmnt says of a volume where the server's mounts are."""
+    """Return a findmnt column for a volume, in the server's mount namespace."""
     assert server.process is not None
     enter = ["nsenter", "-t", str(server.process.pid), "--mount"]
     target = server.directory / "storage-pools/thin" / path

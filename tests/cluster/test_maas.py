@@ -1,4 +1,4 @@
-"""Containers as devices of MAAS, which a stand-in for it holds (spec/extensions.md, `maas_network`)."""
+"""Registration of containers as MAAS devices (`maas_network`), with a fake MAAS."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -16,7 +16,7 @@ KEYS = ("maas.api.url", "maas.api.key")
 
 @pytest.fixture
 def known(cluster: Cluster) -> Iterator[Maas]:
-    """A MAAS that knows the members as host-m1 to host-m3."""
+    """A fake MAAS that knows the members as host-m1 to host-m3."""
     with maas.serve(host_of(cluster[1]), [f"host-{member.name}" for member in cluster.members]) as made:
         use(cluster, made)
         yield made
@@ -39,7 +39,7 @@ def nic(**keys: str) -> dict[str, str]:
 
 
 def create(member: Daemon, name: str, target: str, devices: dict[str, Any], **more: Any) -> str:
-    """Makes a container without files; returns its URL."""
+    """Create an empty container and return its URL."""
     body = {"name": name, "source": {"type": "none"}, "devices": devices, **more}
     member.post(f"/1.0/containers?target={target}", body)
     return f"/1.0/containers/{name}"
@@ -51,7 +51,7 @@ def address(member: Daemon, url: str, device: str = "eth0") -> str:
 
 
 @pytest.mark.extension("maas_network")
-def test_a_device_follows_its_container_through_any_member(cluster: Cluster, known: Maas) -> None:
+def test_maas_device_follows_container_changes(cluster: Cluster, known: Maas) -> None:
     first = nic(maas_subnet_ipv4="containers")
     url = create(cluster[1], "one", "m2", {"eth0": first})
     eth0 = address(cluster[3], url)
@@ -81,7 +81,7 @@ def test_a_device_follows_its_container_through_any_member(cluster: Cluster, kno
     assert known.devices == {}
 
 
-def test_nothing_is_done_while_maas_is_away(cluster: Cluster) -> None:
+def test_changes_are_rejected_while_maas_is_unavailable(cluster: Cluster) -> None:
     host, names = host_of(cluster[1]), [f"host-{member.name}" for member in cluster.members]
     devices = {"eth0": nic(maas_subnet_ipv4="containers")}
     with maas.serve(host, names) as made:
@@ -107,16 +107,16 @@ def test_nothing_is_done_while_maas_is_away(cluster: Cluster) -> None:
     forget(cluster)
 
 
-def test_a_refusal_of_maas_leaves_nothing_half_done(cluster: Cluster, known: Maas) -> None:
+def test_maas_error_rolls_back_change(cluster: Cluster, known: Maas) -> None:
     first = nic(maas_subnet_ipv4="containers")
     known.fails = {"link_subnet"}
-    with pytest.raises(ApiError, match="MAAS refuses POST .* 503 No more IPs available in subnet"):
+    with pytest.raises(ApiError, match="MAAS rejected POST .* 503 No more IPs available in subnet"):
         create(cluster[1], "half", "m2", {"eth0": first})
     assert known.devices == {} and cluster[1].get("/1.0/containers") == []
     known.fails = set()
     url = create(cluster[1], "half", "m2", {"eth0": first})
     before, shown = known.devices, cluster[1].get(url)
-    with pytest.raises(ApiError, match="MAAS has no subnet 'absent', which eth1 of half is to be in"):
+    with pytest.raises(ApiError, match="MAAS has no subnet 'absent', which interface eth1 of container half requires"):
         cluster[1].patch(url, {"devices": {"eth1": nic(name="eth1", maas_subnet_ipv4="absent")}})
     with pytest.raises(ApiError, match="This MAC address is already in use"):
         create(cluster[1], "copy", "m1", {"eth0": {**first, "hwaddr": address(cluster[1], url)}})
@@ -127,8 +127,8 @@ def test_a_refusal_of_maas_leaves_nothing_half_done(cluster: Cluster, known: Maa
     cluster[1].delete(url)
 
 
-def test_a_container_takes_over_no_device_of_another_server(cluster: Cluster, known: Maas) -> None:
-    """A backup brings the name and the hardware address of the container that it was made of, which may still run."""
+def test_container_cannot_take_over_foreign_maas_device(cluster: Cluster, known: Maas) -> None:
+    """A backup carries the name and MAC address of a container that may still be running."""
     devices = {"eth0": nic(maas_subnet_ipv4="containers")}
     url = create(cluster[1], "web", "m2", devices)
     taken = {"eth0": devices["eth0"] | {"hwaddr": address(cluster[1], url)}}
@@ -136,12 +136,12 @@ def test_a_container_takes_over_no_device_of_another_server(cluster: Cluster, kn
     cluster[1].delete(url)
     use(cluster, known)
     before = known.devices
-    with pytest.raises(ApiError, match="MAAS has a device web with the same hardware address already"):
+    with pytest.raises(ApiError, match="MAAS already has a device web with the same hardware address"):
         create(cluster[1], "web", "m1", taken)
     assert known.devices == before and cluster[1].get("/1.0/containers") == []
 
 
-def test_maas_is_told_later_what_could_not_be_taken_back(cluster: Cluster, known: Maas) -> None:
+def test_failed_maas_rollback_is_retried(cluster: Cluster, known: Maas) -> None:
     known.fails = {"link_subnet", "DELETE"}
     with pytest.raises(ApiError, match="No more IPs"):
         create(cluster[1], "left", "m2", {"eth0": nic(maas_subnet_ipv4="containers")})
@@ -150,17 +150,17 @@ def test_maas_is_told_later_what_could_not_be_taken_back(cluster: Cluster, known
     within(15, "it is gone", lambda: known.devices == {})
 
 
-def test_an_answer_that_makes_no_sense_ends_no_daemon(cluster: Cluster, known: Maas) -> None:
+def test_malformed_maas_response_does_not_crash_daemon(cluster: Cluster, known: Maas) -> None:
     url = create(cluster[1], "calm", "m2", {"eth0": nic(maas_subnet_ipv4="containers")})
     cluster[1].post(f"{url}/snapshots", {"name": "s"})
     known.nonsense = '[{"more": ' + "[" * 100_000
     cluster[1].put(url, {"restore": "s"})
-    within(10, "it is told", lambda: "MAAS does not know a container as it is" in cluster[2].output())
+    within(10, "it is told", lambda: "failed to update container in MAAS" in cluster[2].output())
     known.nonsense = ""
     cluster[2].delete(url)
 
 
-def test_a_restored_container_has_its_devices_in_maas_again(cluster: Cluster, known: Maas) -> None:
+def test_snapshot_restore_updates_maas(cluster: Cluster, known: Maas) -> None:
     url = create(cluster[1], "back", "m2", {"eth0": nic(maas_subnet_ipv4="containers")})
     before = known.devices
     cluster[1].post(f"{url}/snapshots", {"name": "s"})
@@ -171,7 +171,7 @@ def test_a_restored_container_has_its_devices_in_maas_again(cluster: Cluster, kn
     cluster[1].delete(url)
 
 
-def test_what_a_profile_brings_is_told_in_time(cluster: Cluster, cluster_fingerprint: str, known: Maas) -> None:
+def test_profile_changes_reach_maas(cluster: Cluster, cluster_fingerprint: str, known: Maas) -> None:
     profile = {"name": "maas", "devices": {"eth0": nic(maas_subnet_ipv4="containers")}}
     cluster[1].post("/1.0/profiles", profile)
     source = {"type": "image", "fingerprint": cluster_fingerprint}
@@ -193,7 +193,7 @@ def test_what_a_profile_brings_is_told_in_time(cluster: Cluster, cluster_fingerp
     cluster[1].delete("/1.0/profiles/maas")
 
 
-def test_a_wrong_key_is_told(cluster: Cluster, known: Maas) -> None:
+def test_invalid_maas_key_is_reported(cluster: Cluster, known: Maas) -> None:
     with pytest.raises(ApiError, match="three parts"):
         cluster[1].patch("/1.0", {"config": {"maas.api.key": "token"}})
     cluster[1].patch("/1.0", {"config": {"maas.api.key": "wrong:wrong:wrong"}})

@@ -1,4 +1,4 @@
-"""More members than a test of every day can afford: twenty on one machine; and what an idle leader of four receives."""
+"""A cluster of twenty members, and the network traffic of an idle leader."""
 
 import os
 import subprocess
@@ -18,7 +18,7 @@ IDLE = 10.0
 
 
 def founded(directory: Path, count: int) -> Iterator[Cluster]:
-    """A cluster whose members started a few at a time, and joined ten at once."""
+    """Yield a cluster whose members start four at a time and join ten at a time."""
     made = Cluster(directory, count, f"lxdm{os.getpid() % 1000}", "10.102.0")
     try:
         made.switch.down()
@@ -50,25 +50,25 @@ def four(directory: Path) -> Iterator[Cluster]:
 
 
 def received(member: Daemon) -> int:
-    """Packets that have come to a member's interface."""
+    """Return the number of packets received on a member's interface."""
     shown = subprocess.run([*host_of(member).enter, "cat", "/proc/net/dev"], capture_output=True, check=True).stdout
     line = next(line for line in shown.decode().splitlines() if "eth0:" in line)
     return int(line.split(":")[1].split()[1])
 
 
 def idle_rate(member: Daemon) -> float:
-    """Packets a second that come to a member of which nobody wants anything."""
+    """Measure the packets per second that an idle member receives."""
     before = received(member)
     time.sleep(IDLE)
     return (received(member) - before) / IDLE
 
 
-def test_an_idle_leader_of_four_receives_few_packets(four: Cluster) -> None:
+def test_idle_leader_receives_few_packets(four: Cluster) -> None:
     leader = four.leader()
     within(30, "it is quiet", lambda: idle_rate(leader) <= 40)
 
 
-def test_twenty_members_serve_and_survive_their_leader(twenty: Cluster) -> None:
+def test_twenty_members_survive_leader_crash(twenty: Cluster) -> None:
     everybody = {member.name for member in twenty.members}
     for member in twenty.members:
         within(30, "everybody is seen", lambda member=member: names(member) == everybody)

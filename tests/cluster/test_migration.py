@@ -1,4 +1,4 @@
-"""Containers between two servers by the real client, in each of its ways, and what is refused (spec/migration.md)."""
+"""Migrating containers and volumes between two servers in pull, push and relay mode."""
 
 import json
 import os
@@ -30,7 +30,7 @@ def pair(directory: Path, image: bytes) -> Iterator[tuple[Daemon, Daemon]]:
 
 
 async def stall(sink: Daemon, made: dict[str, Any], meanwhile: Callable[[], object]) -> None:
-    """Is the source for an operation, and sends no files."""
+    """Act as the source of a migration that sends no files, and call `meanwhile`."""
     async with sockets_of(sink, made) as sockets:
         await sockets["control"].send_message(encode_header(Header(features=frozenset({"delete"}))))
         await sockets["control"].get_message()
@@ -39,13 +39,13 @@ async def stall(sink: Daemon, made: dict[str, Any], meanwhile: Callable[[], obje
 
 
 def mark(server: Daemon, name: str, text: str) -> None:
-    """Puts a file with an owner into a container."""
+    """Write a marker file with a non-root owner into a container."""
     headers = {"X-LXD-uid": "1000", "X-LXD-gid": "5", "X-LXD-mode": "0640"}
     server.ask("POST", f"/1.0/containers/{name}/files?path=/root/mark", text.encode(), headers)
 
 
 def read(server: Daemon, name: str) -> tuple[str, str, str]:
-    """(text, uid, gid) of the file of `mark`."""
+    """Return the text, UID and GID of the marker file."""
     _status, headers, data = server.request("GET", f"/1.0/containers/{name}/files?path=/root/mark")
     return data.decode(), headers["x-lxd-uid"], headers["x-lxd-gid"]
 
@@ -55,7 +55,7 @@ def read(server: Daemon, name: str) -> tuple[str, str, str]:
 @pytest.mark.parametrize(
     ("mode", "privileged"), [("pull", "false"), ("pull", "true"), ("push", "false"), ("relay", "false")]
 )
-def test_a_container_goes_with_its_snapshots(pair: tuple[Daemon, Daemon], mode: str, privileged: str) -> None:
+def test_container_is_copied_with_snapshots(pair: tuple[Daemon, Daemon], mode: str, privileged: str) -> None:
     one, other = pair
     name = f"{mode}-{privileged}"
     one.lxc("init", "bb", name, "-c", "user.note=x", "-c", f"security.privileged={privileged}")
@@ -70,7 +70,8 @@ def test_a_container_goes_with_its_snapshots(pair: tuple[Daemon, Daemon], mode: 
     assert read(other, name) == ("second", "1000", "5")
     [snapshot] = other.get(f"/1.0/containers/{name}/snapshots?recursion=1")
     assert snapshot["name"] == f"{name}/before" and snapshot["config"]["user.note"] == "x"
-    other.put(f"/1.0/containers/{name}/state", {"action": "start"})  # Its files are shifted to what they are here.
+    # The start shifts the files to this server's ID map.
+    other.put(f"/1.0/containers/{name}/state", {"action": "start"})
     assert read(other, name) == ("second", "1000", "5")
     other.lxc("restore", name, "before")
     assert read(other, name) == ("first", "1000", "5")
@@ -80,7 +81,7 @@ def test_a_container_goes_with_its_snapshots(pair: tuple[Daemon, Daemon], mode: 
 
 @pytest.mark.extension("container_stateless_copy")
 @pytest.mark.extension("container_only_migration")
-def test_a_running_container_is_copied_without_its_processes(pair: tuple[Daemon, Daemon]) -> None:
+def test_running_container_is_copied_stateless(pair: tuple[Daemon, Daemon]) -> None:
     one, other = pair
     one.lxc("launch", "bb", "runs")
     one.lxc("snapshot", "runs", "left")
@@ -96,7 +97,7 @@ def test_a_running_container_is_copied_without_its_processes(pair: tuple[Daemon,
     one.lxc("delete", "--force", "runs")
 
 
-def test_a_snapshot_becomes_a_container_elsewhere(pair: tuple[Daemon, Daemon]) -> None:
+def test_snapshot_is_copied_to_remote_container(pair: tuple[Daemon, Daemon]) -> None:
     one, other = pair
     one.lxc("init", "bb", "from")
     mark(one, "from", "then")
@@ -109,7 +110,7 @@ def test_a_snapshot_becomes_a_container_elsewhere(pair: tuple[Daemon, Daemon]) -
 
 
 @pytest.mark.extension("migration_progress")
-def test_both_ends_tell_how_far_the_files_are(pair: tuple[Daemon, Daemon]) -> None:
+def test_both_ends_report_progress(pair: tuple[Daemon, Daemon]) -> None:
     one, other = pair
     one.lxc("init", "bb", "far")
     with (one.directory / "storage-pools/default/containers/far/rootfs/root/zeros").open("wb") as file:
@@ -131,7 +132,7 @@ def test_both_ends_tell_how_far_the_files_are(pair: tuple[Daemon, Daemon]) -> No
 
 @pytest.fixture
 def fast(pair: tuple[Daemon, Daemon]) -> Iterator[None]:
-    """Both servers have a pool `fast` on btrfs."""
+    """The btrfs pool `fast` on both servers."""
     for server in pair:
         server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
     yield
@@ -140,7 +141,7 @@ def fast(pair: tuple[Daemon, Daemon]) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("fast")
-def test_snapshots_share_their_data_where_both_pools_are_on_btrfs(pair: tuple[Daemon, Daemon]) -> None:
+def test_snapshots_share_extents_between_btrfs_pools(pair: tuple[Daemon, Daemon]) -> None:
     one, other = pair
     path, large = "/1.0/containers/shares/files?path=/root", os.urandom(20 << 20)
     one.lxc("init", "bb", "shares", "--storage", "fast")
@@ -163,8 +164,8 @@ def test_snapshots_share_their_data_where_both_pools_are_on_btrfs(pair: tuple[Da
 
 
 @pytest.mark.usefixtures("fast")
-def test_a_container_goes_as_files_where_only_one_pool_is_on_btrfs(pair: tuple[Daemon, Daemon]) -> None:
-    """Which is when the limit of its pool holds."""
+def test_btrfs_to_dir_falls_back_to_rsync(pair: tuple[Daemon, Daemon]) -> None:
+    """`rsync.bwlimit` applies in that case."""
     one, other = pair
     one.lxc("init", "bb", "files", "--storage", "fast")
     one.ask("POST", "/1.0/containers/files/files?path=/root/large", os.urandom(4_000_000))
@@ -181,7 +182,7 @@ def test_a_container_goes_as_files_where_only_one_pool_is_on_btrfs(pair: tuple[D
         server.lxc("delete", "files", "back")
 
 
-def test_a_moved_container_is_here_no_more(pair: tuple[Daemon, Daemon]) -> None:
+def test_move_deletes_source_and_keeps_mac_address(pair: tuple[Daemon, Daemon]) -> None:
     one, other = pair
     one.lxc("init", "bb", "moves")
     address = one.get("/1.0/containers/moves")["config"]["volatile.eth0.hwaddr"]
@@ -192,7 +193,7 @@ def test_a_moved_container_is_here_no_more(pair: tuple[Daemon, Daemon]) -> None:
     other.lxc("delete", "moved")
 
 
-def test_what_breaks_leaves_nothing(pair: tuple[Daemon, Daemon]) -> None:
+def test_failed_pull_leaves_nothing(pair: tuple[Daemon, Daemon]) -> None:
     one, other = pair
     one.lxc("init", "bb", "breaks")
     sent = json.loads(
@@ -208,27 +209,28 @@ def test_what_breaks_leaves_nothing(pair: tuple[Daemon, Daemon]) -> None:
         "certificate": (other.directory / "server.crt").read_text(),
     }
     wanted = {"name": "breaks", "architecture": "x86_64", "source": source}
-    with pytest.raises(ApiError, match="it shows the certificate"):
+    with pytest.raises(ApiError, match="the server presented certificate"):
         other.post("/1.0/containers", wanted)
     source["certificate"] = "nonsense"
     with pytest.raises(ApiError, match="Invalid certificate"):
         other.post("/1.0/containers", wanted)
     source["certificate"] = (one.directory / "server.crt").read_text()
     source["secrets"] = {"control": "0" * 64, "fs": "0" * 64}
-    with pytest.raises(ApiError, match="refuses the websocket"):
+    with pytest.raises(ApiError, match="rejected the websocket"):
         other.post("/1.0/containers", wanted)
     source["secrets"] = {"control": secrets["control"]}
     with pytest.raises(ApiError, match="Missing fs secret"):
         other.post("/1.0/containers", wanted)
     within(5, "nothing is left", lambda: other.get("/1.0/containers") == [])
     assert not (other.directory / "storage-pools/default/containers/breaks").exists()
-    source["secrets"] = {"more": "0" * 64, **secrets}  # Its server names them, and each socket could keep a message.
+    # Unknown secret names are ignored, since each extra websocket could buffer a message.
+    source["secrets"] = {"more": "0" * 64, **secrets}
     other.post("/1.0/containers", wanted)  # The source still waits.
     one.delete("/1.0/containers/breaks")
     other.delete("/1.0/containers/breaks")
 
 
-def test_a_container_that_waits_for_its_data_can_be_deleted(pair: tuple[Daemon, Daemon]) -> None:
+def test_container_waiting_for_push_can_be_deleted(pair: tuple[Daemon, Daemon]) -> None:
     _one, other = pair
     source = {"type": "migration", "mode": "push"}
     wanted = {"name": "waits", "architecture": "x86_64", "source": source}
@@ -238,10 +240,13 @@ def test_a_container_that_waits_for_its_data_can_be_deleted(pair: tuple[Daemon, 
     assert other.get("/1.0/containers/waits")["status"] == "Stopped"
     other.delete("/1.0/containers/waits")
     assert other.get("/1.0/containers") == []
-    assert other.get(f"/1.0/operations/{operation}")["err"] == "The container was deleted before its data came"
+    assert (
+        other.get(f"/1.0/operations/{operation}")["err"]
+        == "The container was deleted while its data was being received"
+    )
 
 
-def test_a_container_whose_source_says_no_more_can_be_deleted(pair: tuple[Daemon, Daemon]) -> None:
+def test_container_with_stalled_source_can_be_deleted(pair: tuple[Daemon, Daemon]) -> None:
     _one, other = pair
     wanted = {"name": "stalls", "architecture": "x86_64", "source": {"type": "migration", "mode": "push"}}
     made = json.loads(other.request("POST", "/1.0/containers", wanted)[2])["metadata"]
@@ -259,7 +264,9 @@ def test_a_container_whose_source_says_no_more_can_be_deleted(pair: tuple[Daemon
         ({"source": {"type": "migration", "mode": "push", "live": True}}, "CRIU isn't installed on the destination"),
     ],
 )
-def test_a_wrong_request_is_refused_at_once(pair: tuple[Daemon, Daemon], body: dict[str, object], words: str) -> None:
+def test_invalid_migration_request_is_rejected_synchronously(
+    pair: tuple[Daemon, Daemon], body: dict[str, object], words: str
+) -> None:
     status, _headers, data = pair[1].request(
         "POST", "/1.0/containers", {"name": "wrong", "architecture": "x86_64", **body}
     )
@@ -268,7 +275,7 @@ def test_a_wrong_request_is_refused_at_once(pair: tuple[Daemon, Daemon], body: d
 
 @pytest.mark.extension("storage_api_remote_volume_handling")
 @pytest.mark.parametrize("mode", ["pull", "push", "relay"])
-def test_a_custom_volume_goes_to_another_server(pair: tuple[Daemon, Daemon], mode: str) -> None:
+def test_custom_volume_is_copied_to_another_server(pair: tuple[Daemon, Daemon], mode: str) -> None:
     one, other = pair
     if mode == "pull":
         one.lxc("storage", "volume", "create", "default", "data")
@@ -279,7 +286,7 @@ def test_a_custom_volume_goes_to_another_server(pair: tuple[Daemon, Daemon], mod
     assert one.get("/1.0/storage-pools/default/volumes/custom/data")["name"] == "data"
 
 
-def test_a_volume_that_did_not_come_is_not_there(pair: tuple[Daemon, Daemon]) -> None:
+def test_failed_volume_pull_leaves_no_volume(pair: tuple[Daemon, Daemon]) -> None:
     one, other = pair
     source = {
         "type": "migration",
@@ -288,7 +295,7 @@ def test_a_volume_that_did_not_come_is_not_there(pair: tuple[Daemon, Daemon]) ->
         "secrets": {"control": "0", "fs": "0"},
         "certificate": (one.directory / "server.crt").read_text(),
     }
-    with pytest.raises(ApiError, match="refuses the websocket"):
+    with pytest.raises(ApiError, match="rejected the websocket"):
         other.post("/1.0/storage-pools/default/volumes/custom", {"name": "half", "source": source})
     assert "/1.0/storage-pools/default/volumes/custom/half" not in other.get(
         "/1.0/storage-pools/default/volumes/custom"
@@ -296,8 +303,8 @@ def test_a_volume_that_did_not_come_is_not_there(pair: tuple[Daemon, Daemon]) ->
 
 
 @pytest.mark.parametrize("refresh", [False, True])
-def test_a_volume_whose_files_do_not_come_can_be_given_up(pair: tuple[Daemon, Daemon], refresh: bool) -> None:
-    """The other server held it for as long as it liked: no snapshot of it was made, and nobody could delete it."""
+def test_stalled_volume_receive_can_be_cancelled(pair: tuple[Daemon, Daemon], refresh: bool) -> None:
+    """Regression: the remote server must not be able to lock the volume indefinitely."""
     server, url = pair[1], "/1.0/storage-pools/default/volumes/custom"
     if refresh:
         server.post(url, {"name": "stalls"})
@@ -315,8 +322,8 @@ def test_a_volume_whose_files_do_not_come_can_be_given_up(pair: tuple[Daemon, Da
     assert not (server.directory / "storage-pools/default/custom/default_stalls").exists()
 
 
-def test_a_push_that_the_other_server_holds_up_can_be_given_up(pair: tuple[Daemon, Daemon]) -> None:
-    """The other end never answers, since its two secrets are exchanged."""
+def test_stalled_volume_push_can_be_cancelled(pair: tuple[Daemon, Daemon]) -> None:
+    """The remote end never responds because its two secrets are swapped."""
     (one, other), url = pair, "/1.0/storage-pools/default/volumes/custom"
     one.post(url, {"name": "held"})
     wanted = {"name": "held", "migration": True}

@@ -1,4 +1,4 @@
-"""Containers that go to another server while they run, with their processes (spec/migration.md 6)."""
+"""Live migration of containers between two servers with CRIU."""
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +24,7 @@ def pair(directory: Path, image: bytes) -> Iterator[tuple[Daemon, Daemon]]:
 
 @pytest.fixture
 def counter(pair: tuple[Daemon, Daemon]) -> Iterator[Counter]:
-    """A container that counts on the first one."""
+    """A running counter container on the first server."""
     pair[0].lxc("init", "bb", "c")
     made = Counter(pair[0], "c")
     made.start()
@@ -34,9 +34,7 @@ def counter(pair: tuple[Daemon, Daemon]) -> Iterator[Counter]:
 
 
 @pytest.mark.parametrize("mode", ["pull", "push", "relay"])
-def test_a_container_moves_to_another_server_and_counts_on(
-    pair: tuple[Daemon, Daemon], counter: Counter, mode: str
-) -> None:
+def test_live_migration_resumes_processes(pair: tuple[Daemon, Daemon], counter: Counter, mode: str) -> None:
     reached = counter.count()
     pair[0].lxc("move", "this:c", "other:c", "--mode", mode, timeout=400)
     assert pair[0].get("/1.0/containers") == []
@@ -46,9 +44,7 @@ def test_a_container_moves_to_another_server_and_counts_on(
     assert there.run("wget -qO- http://127.0.0.1:7000/count") == 0
 
 
-def test_a_daemon_that_dies_as_a_container_leaves_keeps_it_and_no_copy_of_its_memory(
-    pair: tuple[Daemon, Daemon], counter: Counter
-) -> None:
+def test_source_crash_keeps_container_and_deletes_checkpoint(pair: tuple[Daemon, Daemon], counter: Counter) -> None:
     one = pair[0]
     leaving = one.directory / "devices/c/leaving/final"
     with ThreadPoolExecutor() as pool:
@@ -62,10 +58,10 @@ def test_a_daemon_that_dies_as_a_container_leaves_keeps_it_and_no_copy_of_its_me
     within(20, "nothing is left of its memory", lambda: not leaving.exists())
 
 
-def test_a_container_that_cannot_go_on_there_goes_on_here(pair: tuple[Daemon, Daemon], counter: Counter) -> None:
+def test_container_resumes_on_source_when_restore_fails(pair: tuple[Daemon, Daemon], counter: Counter) -> None:
     one, other = pair
     isolated = "security.idmap.isolated=true"
-    for changed, words in [("user.none=", "Missing parent 'br9'"), (isolated, "their user ids on the other server")]:
+    for changed, words in [("user.none=", "Missing parent 'br9'"), (isolated, "the ID map on the source server")]:
         run(*host_of(one).enter, "ip", "link", "add", "br9", "type", "bridge", check=False)
         nic = {"eth0": {"type": "nic", "nictype": "bridged", "parent": "br9" if "none" in changed else "lxdbr0"}}
         one.patch(counter.url, {"devices": nic})
@@ -78,7 +74,7 @@ def test_a_container_that_cannot_go_on_there_goes_on_here(pair: tuple[Daemon, Da
     assert counter.run("wget -qO- http://127.0.0.1:7000/count") == 0
 
 
-def test_a_snapshot_keeps_its_processes_on_the_way(pair: tuple[Daemon, Daemon], counter: Counter) -> None:
+def test_stateful_snapshot_survives_migration(pair: tuple[Daemon, Daemon], counter: Counter) -> None:
     one, other = pair
     one.ask("POST", f"{counter.url}/snapshots", {"name": "s", "stateful": True}, timeout=300)
     counter.goes_on_from(counter.count() + 20)
@@ -86,7 +82,7 @@ def test_a_snapshot_keeps_its_processes_on_the_way(pair: tuple[Daemon, Daemon], 
     assert other.get(f"{counter.url}/snapshots/s")["stateful"] is False
     assert not (other.directory / "storage-pools/default/snapshots/c/s/state").exists()
     other.lxc("delete", "c")
-    with pytest.raises(AssertionError, match="The processes of snapshot s cannot come: their user ids"):
+    with pytest.raises(AssertionError, match="Cannot migrate the processes of snapshot s: the ID map"):
         one.lxc("copy", "this:c", "other:c", "--config", "security.idmap.isolated=true", timeout=400)
 
     reached = counter.count()

@@ -1,4 +1,4 @@
-"""A move that begins while the disks of the other members take longer than a change is waited for."""
+"""A move whose first transaction times out because the other members' disks are slow."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,11 +23,11 @@ cli.main()
 
 @pytest.fixture
 def slowed(directory: Path) -> Iterator[Cluster]:
-    """Three members. The syncs of each wait while there is a file DIRECTORY.slow."""
+    """Three members, each of which blocks in fdatasync while the file DIRECTORY.slow exists."""
     yield from three_running(_SLOW, directory, "d")
 
 
-def test_a_move_whose_beginning_is_committed_late_is_taken_back(slowed: Cluster) -> None:
+def test_move_with_late_first_commit_is_rolled_back(slowed: Cluster) -> None:
     within(20, "all vote", lambda: len(slowed[1].get("/internal/cluster/status")["raft"]["voters"]) == 3)
     leader = slowed.leader()
     others = [member for member in slowed.members if member is not leader]
@@ -41,5 +41,5 @@ def test_a_move_whose_beginning_is_committed_late_is_taken_back(slowed: Cluster)
     finally:
         for flag in flags:
             flag.unlink()
-    leader.post("/1.0/profiles", {"name": "after"})  # All before it is committed then.
+    leader.post("/1.0/profiles", {"name": "after"})  # This commits all earlier log entries.
     within(15, "it is not busy", lambda: leader.post("/1.0/containers/late", {"name": "free"}))

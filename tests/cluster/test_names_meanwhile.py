@@ -1,4 +1,4 @@
-"""A name that data on their way have on a host, and no document yet, is asked for by another container."""
+"""Name reservations protect a volume that has its new name on disk but not yet in the database."""
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -40,7 +40,7 @@ Held = Callable[[str, str, object], Callable[[], object]]
 
 @pytest.fixture
 def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """With the pool `fast` on btrfs, and `stays` on m2. A step lasts while there is a file DIRECTORY.STEP."""
+    """Three members with the btrfs pool `fast` and `stays` on m2. A file DIRECTORY.STEP pauses a step."""
     for cluster in three_running(_LONG, directory / tmp_path.name[-8:], "n"):
         for member in cluster.members:
             body = {"name": "fast", "driver": "btrfs", "config": {"size": "256MiB"}}
@@ -52,7 +52,7 @@ def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def held(three: Cluster) -> Iterator[Held]:
-    """Begins a request, which stands still at a step on m2 unless it is refused before; returns what ends it."""
+    """A function that starts a request, pauses it at a step on m2 and returns a function to resume it."""
 
     def begin(step: str, path: str, body: object) -> Callable[[], object]:
         (flag := Path(f"{three[2].directory}.{step}")).touch()
@@ -83,8 +83,8 @@ def marks(member: Daemon) -> list[str]:
     return sorted(path.read_text() for path in member.mounted.glob("storage-pools/fast/containers/*/rootfs/mark"))
 
 
-def test_a_creation_takes_no_volume_that_is_being_given_its_name(three: Cluster, held: Held) -> None:
-    """It failed, and removed that volume as its own. The tools of ZFS, LVM and Ceph take long enough."""
+def test_create_spares_volume_being_renamed_to_same_name(three: Cluster, held: Held) -> None:
+    """Regression: the failed create must not delete that volume as its own."""
     three[2].post("/1.0/containers/stays/snapshots", {"name": "s"})
     end_rename = held("rename", "/1.0/containers/stays", {"name": "x"})
     end_creation = held("fill", "/1.0/containers?target=m2", empty("x"))
@@ -99,8 +99,8 @@ def test_a_creation_takes_no_volume_that_is_being_given_its_name(three: Cluster,
     assert marks(three[2]) == ["stays"]
 
 
-def test_nor_does_a_move_under_that_name(three: Cluster, held: Held) -> None:
-    """It failed, and removed the volume. The rename succeeded then."""
+def test_move_spares_volume_being_renamed_to_same_name(three: Cluster, held: Held) -> None:
+    """Regression: the failed move must not delete the volume while the rename succeeds."""
     make(three[1], "comes")
     three[2].post("/1.0/containers/stays/snapshots", {"name": "s"})
     end_move = held("receive", "/1.0/containers/comes?target=m2", {"name": "x", "migration": True})
@@ -111,8 +111,8 @@ def test_nor_does_a_move_under_that_name(three: Cluster, held: Held) -> None:
     assert sorted(marks(three[1]) + marks(three[2])) == ["comes", "stays"]
 
 
-def test_no_other_member_gets_the_name_until_the_rename_has_ended(three: Cluster, held: Held) -> None:
-    """On Ceph it sees the same volumes. The name is free again after a refusal, and after the death of the daemon."""
+def test_name_is_reserved_cluster_wide_during_rename(three: Cluster, held: Held) -> None:
+    """On Ceph all members share the volumes. A failed rename or a crash releases the name."""
     end = held("rename", "/1.0/containers/stays", {"name": "x"})
     with pytest.raises(ApiError, match="another container is being renamed"):
         make(three[1], "x")
@@ -127,10 +127,10 @@ def test_no_other_member_gets_the_name_until_the_rename_has_ended(three: Cluster
     assert marks(three[2]) == ["stays"]
 
 
-def test_data_under_a_name_that_is_promised_are_not_forgotten(three: Cluster, held: Held) -> None:
-    """On Ceph all members see those of a rename. A directory on another member stands for them."""
+def test_forget_rejects_volume_with_reserved_name(three: Cluster, held: Held) -> None:
+    """On Ceph every member sees a volume being renamed. A directory on another member simulates that."""
     held("rename", "/1.0/containers/stays", {"name": "x"})
     (data := three[1].mounted / "storage-pools/fast/containers/x").mkdir(parents=True)
-    with pytest.raises(ApiError, match="may belong to a rename"):
+    with pytest.raises(ApiError, match="may belong to an unfinished rename"):
         three[1].post("/internal/unknown/forget", {"names": ["fast/containers/x"]})
     assert data.exists()

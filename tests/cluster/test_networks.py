@@ -1,4 +1,4 @@
-"""Networks through real daemons: bridges, dnsmasq and firewall of each member (spec/rest.md 7, spec/networks.md)."""
+"""Managed networks: the bridge, dnsmasq and firewall rules on each member."""
 
 import ipaddress
 import json
@@ -14,11 +14,11 @@ pytestmark = pytest.mark.slow
 
 NETWORKS = "/1.0/networks"
 QUIET = {"ipv4.address": "none", "ipv6.address": "none"}
-"""A bridge without addresses: made in a few milliseconds."""
+"""Configuration of a bridge without addresses, which is quick to create."""
 
 
 def inside(member: Daemon, *argv: str) -> str:
-    """Runs a host tool where the member's interfaces are."""
+    """Run a command in a member's network namespace."""
     assert member.host is not None
     return run("nsenter", f"--net=/run/netns/{member.host.namespace}", *argv)
 
@@ -46,14 +46,14 @@ def addresses(member: Daemon, name: str) -> set[str]:
         ({"name": "br1", "config": {"ipv4.address": "10.1.0.0/24"}}, "Not a usable IPv4 address: 10.1.0.0/24"),
     ],
 )
-def test_a_wrong_network_is_refused_with_lxds_words(server: Daemon, body: object, words: str) -> None:
+def test_invalid_network_fails_with_lxd_error_message(server: Daemon, body: object, words: str) -> None:
     with pytest.raises(ApiError, match=words) as refused:
         server.post(NETWORKS, body)
     assert refused.value.code == 400
     assert links(server) == {"lo", "eth0", "lxdbr0"}
 
 
-def test_a_network_is_made_with_free_subnets_and_nat(server: Daemon) -> None:
+def test_new_network_gets_free_subnets_and_nat(server: Daemon) -> None:
     server.post(NETWORKS, {"name": "br1"})
     shown = server.get(f"{NETWORKS}/br1")
     subnet = ipaddress.ip_interface(shown["config"]["ipv4.address"])
@@ -68,7 +68,7 @@ def test_a_network_is_made_with_free_subnets_and_nat(server: Daemon) -> None:
     assert "br1" not in links(server) and "br1" not in inside(server, "nft", "list", "ruleset")
 
 
-def test_what_cannot_be_started_leaves_nothing(server: Daemon) -> None:
+def test_network_that_fails_to_start_leaves_nothing(server: Daemon) -> None:
     config = {**QUIET, "ipv4.address": "10.77.0.1/24", "ipv4.dhcp.ranges": "10.77.0.5-here"}
     with pytest.raises(ApiError, match="dnsmasq"):
         server.post(NETWORKS, {"name": "br2", "config": config})
@@ -76,7 +76,7 @@ def test_what_cannot_be_started_leaves_nothing(server: Daemon) -> None:
     assert f"{NETWORKS}/br2" not in server.get(NETWORKS)
 
 
-def test_interfaces_of_the_host_are_shown_beside_the_managed_ones(server: Daemon) -> None:
+def test_unmanaged_interfaces_are_listed(server: Daemon) -> None:
     assert server.get(NETWORKS) == [f"{NETWORKS}/{name}" for name in ("lxdbr0", "eth0", "lo")]
     shown = {one["name"]: one for one in server.get(f"{NETWORKS}?recursion=1")}
     assert (shown["lo"]["type"], shown["lo"]["managed"], shown["lo"]["locations"]) == ("loopback", False, None)
@@ -89,7 +89,7 @@ def test_interfaces_of_the_host_are_shown_beside_the_managed_ones(server: Daemon
 
 
 @pytest.mark.extension("network_state")
-def test_the_state_of_an_interface(cluster: Cluster) -> None:
+def test_network_state(cluster: Cluster) -> None:
     state = cluster[2].get(f"{NETWORKS}/lxdbr0/state")
     assert (state["mtu"], state["state"], state["type"]) == (1500, "up", "broadcast")
     assert {"family": "inet", "address": "10.95.0.1", "netmask": "24", "scope": "global"} in state["addresses"]
@@ -101,7 +101,7 @@ def test_the_state_of_an_interface(cluster: Cluster) -> None:
     assert missing.value.code == 404
 
 
-def test_a_change_acts_at_once_and_a_bad_one_is_taken_back(server: Daemon) -> None:
+def test_update_applies_live_and_failed_update_is_rolled_back(server: Daemon) -> None:
     server.post(NETWORKS, {"name": "br3", "config": {**QUIET, "ipv4.address": "10.78.0.1/24"}})
     url = f"{NETWORKS}/br3"
     _status, headers, _body = server.request("GET", url)
@@ -113,7 +113,7 @@ def test_a_change_acts_at_once_and_a_bad_one_is_taken_back(server: Daemon) -> No
     assert server.request("PUT", url, body, {"If-Match": headers["etag"]})[0] == 412
     with pytest.raises(ApiError, match="Invalid value for an integer: large"):
         server.patch(url, {"config": {"bridge.mtu": "large"}})
-    with pytest.raises(ApiError, match="no subnet in CIDR form"):
+    with pytest.raises(ApiError, match="not a subnet in CIDR notation"):
         server.patch(url, {"config": {"ipv4.routes": "nowhere"}})
     assert server.get(url)["config"]["ipv4.routes"] == "10.79.0.0/16"
     within(5, "the old route is back", lambda: "10.79.0.0/16" in inside(server, "ip", "route"))
@@ -123,7 +123,7 @@ def test_a_change_acts_at_once_and_a_bad_one_is_taken_back(server: Daemon) -> No
     server.delete(url)
 
 
-def test_a_network_gets_another_name(server: Daemon) -> None:
+def test_network_rename(server: Daemon) -> None:
     server.post(NETWORKS, {"name": "br4", "config": {**QUIET, "ipv4.address": "10.80.0.1/24"}})
     with pytest.raises(ApiError, match="Network 'eth0' already exists") as taken:
         server.post(f"{NETWORKS}/br4", {"name": "eth0"})
@@ -133,7 +133,7 @@ def test_a_network_gets_another_name(server: Daemon) -> None:
     server.delete(f"{NETWORKS}/br5")
 
 
-def test_a_daemon_that_starts_again_interrupts_nothing(server: Daemon) -> None:
+def test_daemon_restart_keeps_bridge_and_dnsmasq(server: Daemon) -> None:
     before = inside(server, "ip", "-j", "link", "show", "lxdbr0")
     pid_file = server.directory / "networks/lxdbr0/dnsmasq.pid"
     pid = pid_file.read_text()
@@ -147,7 +147,7 @@ def test_a_daemon_that_starts_again_interrupts_nothing(server: Daemon) -> None:
 
 
 @pytest.mark.extension("network_leases")
-def test_containers_use_a_network_and_have_leases(cluster: Cluster, image: bytes) -> None:
+def test_containers_get_leases_and_mark_network_in_use(cluster: Cluster, image: bytes) -> None:
     fingerprint = cluster[1].ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
     source = {"type": "image", "fingerprint": fingerprint}
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "ipv4.address": "10.95.0.77"}
@@ -155,7 +155,7 @@ def test_containers_use_a_network_and_have_leases(cluster: Cluster, image: bytes
     cluster[1].post("/1.0/containers?target=m2", body)
     hosts = cluster[2].directory / "networks/lxdbr0/dnsmasq.hosts"
     within(5, "its static lease is written", lambda: "10.95.0.77,leased" in (hosts / "leased").read_text())
-    for last in range(80, 90):  # One after the other, each is written when its change is answered.
+    for last in range(80, 90):  # Each lease is written before its request returns.
         address = f"10.95.0.{last}"
         cluster[1].patch("/1.0/containers/leased", {"devices": {"eth0": nic | {"ipv4.address": address}}})
         assert f"{address},leased" in (hosts / "leased").read_text()
@@ -190,7 +190,7 @@ def _addresses_of(member: Daemon, container: str) -> str:
 
 
 @pytest.mark.extension("network")
-def test_a_network_is_made_on_every_member_in_one_step(cluster: Cluster) -> None:
+def test_network_is_created_on_all_members_in_one_request(cluster: Cluster) -> None:
     cluster[2].post(NETWORKS, {"name": "one", "config": {**QUIET, "ipv4.address": "auto"}})
     chosen = cluster[1].get(f"{NETWORKS}/one")["config"]["ipv4.address"]
     for member in cluster.members:
@@ -205,8 +205,8 @@ def test_a_network_is_made_on_every_member_in_one_step(cluster: Cluster) -> None
     assert not any("one" in links(member) for member in cluster.members)
 
 
-def test_no_network_has_the_subnet_of_the_members(cluster: Cluster) -> None:
-    """Each had looked for the first one in its own bridge: it was cut off by one request."""
+def test_network_cannot_overlap_member_subnet(cluster: Cluster) -> None:
+    """Regression: members would route their peers' addresses into their own bridge and lose contact."""
     taken = {**QUIET, "ipv4.address": f"{cluster[1].address.partition(':')[0]}/24"}
     with pytest.raises(ApiError, match=r"ipv4.address of network near must not be in the subnet of member m1 \("):
         cluster[2].post(NETWORKS, {"name": "near", "config": taken})
@@ -216,9 +216,7 @@ def test_no_network_has_the_subnet_of_the_members(cluster: Cluster) -> None:
     cluster[2].delete(f"{NETWORKS}/near")
 
 
-def test_a_static_address_that_a_container_would_not_get_is_told_at_its_start(
-    cluster: Cluster, cluster_fingerprint: str
-) -> None:
+def test_unusable_static_address_fails_container_start(cluster: Cluster, cluster_fingerprint: str) -> None:
     cluster[1].post(NETWORKS, {"name": "still", "config": QUIET | {"ipv4.address": "10.97.1.1/24"}})
     nic = {"type": "nic", "nictype": "bridged", "parent": "still", "ipv4.address": "10.97.1.7"}
     source = {"type": "image", "fingerprint": cluster_fingerprint}
@@ -242,7 +240,7 @@ def test_a_static_address_that_a_container_would_not_get_is_told_at_its_start(
     cluster[1].delete(f"{NETWORKS}/still")
 
 
-def test_a_network_is_defined_member_by_member_and_then_made(cluster: Cluster) -> None:
+def test_network_is_defined_per_member_and_then_created(cluster: Cluster) -> None:
     def define(target: str, **config: str) -> None:
         cluster[1].post(f"{NETWORKS}?target={target}", {"name": "two", "config": config})
 
@@ -285,7 +283,7 @@ def test_a_network_is_defined_member_by_member_and_then_made(cluster: Cluster) -
 @pytest.mark.extension("network_dhcp_expiry")
 @pytest.mark.extension("network_dhcp_gateway")
 @pytest.mark.extension("network_firewall_filtering")
-def test_keys_act_on_every_member(cluster: Cluster, tmp_path: Path) -> None:
+def test_network_keys_apply_on_every_member(cluster: Cluster, tmp_path: Path) -> None:
     config = {**QUIET, "ipv4.address": "10.83.0.1/24", "ipv4.dhcp.expiry": "2m", "ipv4.dhcp.gateway": "10.83.0.9"}
     cluster[1].post(NETWORKS, {"name": "keys", "config": config})
     assert _lease(cluster[3], "keys", tmp_path) == "120 10.83.0.9"
@@ -297,7 +295,7 @@ def test_keys_act_on_every_member(cluster: Cluster, tmp_path: Path) -> None:
 
 
 def _lease(member: Daemon, bridge: str, folder: Path) -> str:
-    """Lease time and gateway that a client on a bridge is given."""
+    """Return the lease time and gateway that a DHCP client on a bridge receives."""
     script = folder / "script"
     script.write_text(f'#!/bin/sh\n[ "$1" != bound ] || echo "$lease $router" >{folder}/lease\n')
     script.chmod(0o755)
@@ -309,16 +307,16 @@ def _lease(member: Daemon, bridge: str, folder: Path) -> str:
     return (folder / "lease").read_text().strip()
 
 
-def test_a_member_that_fails_is_named_and_its_interface_is_left_alone(cluster: Cluster) -> None:
+def test_failing_member_is_named_and_keeps_its_interface(cluster: Cluster) -> None:
     inside(cluster[3], "ip", "link", "add", "three", "type", "bridge")
-    with pytest.raises(ApiError, match="member m3: this host has an interface 'three' already"):
+    with pytest.raises(ApiError, match="member m3: interface 'three' already exists on this host"):
         cluster[1].post(NETWORKS, {"name": "three", "config": QUIET})
     within(5, "the others have removed theirs", lambda: "three" not in links(cluster[1]) | links(cluster[2]))
     assert "three" in links(cluster[3])
     inside(cluster[3], "ip", "link", "del", "three")
 
 
-def test_a_member_that_was_away_catches_up(cluster: Cluster) -> None:
+def test_offline_member_catches_up_on_networks(cluster: Cluster) -> None:
     cluster[1].post(NETWORKS, {"name": "old", "config": QUIET})
     cluster[2].kill()
     cluster[1].post(NETWORKS, {"name": "new", "config": QUIET})
@@ -331,7 +329,7 @@ def test_a_member_that_was_away_catches_up(cluster: Cluster) -> None:
 
 
 @pytest.mark.extension("network_vxlan_interface")
-def test_a_tunnel_joins_the_bridges_of_all_members_over_the_interface_that_is_named(cluster: Cluster) -> None:
+def test_vxlan_tunnel_connects_members_over_named_interface(cluster: Cluster) -> None:
     tunnel = {"protocol": "vxlan", "interface": "eth0", "id": "42", "group": "239.0.0.42"}
     cluster[1].post(NETWORKS, {"name": "wide", "config": QUIET | {f"tunnel.t.{key}": tunnel[key] for key in tunnel}})
     for number, member in enumerate(cluster.members, 1):
@@ -343,6 +341,6 @@ def test_a_tunnel_joins_the_bridges_of_all_members_over_the_interface_that_is_na
         inside(cluster[1], "ping", "-c", "1", "-w", "10", "-i", "0.2", target)
     with pytest.raises(ApiError, match="member m2: interface nosuch does not exist on this host"):
         cluster[1].patch(f"{NETWORKS}/wide", {"config": {"tunnel.t.interface": "nosuch"}})
-    assert all("wide-t" in links(member) for member in cluster.members)  # It is back before the refusal is told.
+    assert all("wide-t" in links(member) for member in cluster.members)  # The rollback precedes the error response.
     cluster[1].delete(f"{NETWORKS}/wide")
     assert not {"wide", "wide-t"} & links(cluster[3])

@@ -1,4 +1,4 @@
-"""Networks that others on the host damage or cut off (spec/networks.md)."""
+"""Networks are repaired after other software on the host damages or blocks them."""
 
 import os
 import signal
@@ -12,7 +12,7 @@ from tests.harness.daemons import Daemon, within
 pytestmark = pytest.mark.slow
 
 
-def test_a_dnsmasq_that_others_have_killed_is_started_again(server: Daemon) -> None:
+def test_killed_dnsmasq_is_restarted(server: Daemon) -> None:
     pid_file = server.directory / "networks/lxdbr0/dnsmasq.pid"
     first = int(pid_file.read_text())
     os.kill(first, signal.SIGKILL)
@@ -20,7 +20,7 @@ def test_a_dnsmasq_that_others_have_killed_is_started_again(server: Daemon) -> N
     os.kill(int(pid_file.read_text()), 0)
 
 
-def test_what_others_damage_is_mended_with_its_containers_connected(server: Daemon, fingerprint: str) -> None:
+def test_deleted_bridge_and_rules_are_restored_with_containers(server: Daemon, fingerprint: str) -> None:
     def reaches_the_host() -> bool:
         lease = ("udhcpc", "-n", "-q", "-t", "3", "-T", "1", "-s", "/usr/share/udhcpc/default.script", "-i", "eth0")
         return server.lxc("exec", "-T", "joined", "--", *lease, check=False).returncode == 0
@@ -50,7 +50,7 @@ def _sorted(ruleset: str) -> list[str]:
     return sorted(ruleset.splitlines())
 
 
-def test_a_firewall_of_iptables_legacy_that_cuts_a_network_off_is_named_with_what_opens_it(server: Daemon) -> None:
+def test_blocking_iptables_legacy_policy_is_logged_with_remedy(server: Daemon) -> None:
     inside(server, "iptables-legacy", "-P", "FORWARD", "DROP")
     server.post(NETWORKS, {"name": "fenced", "config": {"ipv4.address": "10.83.0.1/24", "ipv6.address": "none"}})
     try:
@@ -62,7 +62,7 @@ def test_a_firewall_of_iptables_legacy_that_cuts_a_network_off_is_named_with_wha
         server.delete(f"{NETWORKS}/fenced")
 
 
-def test_a_network_is_opened_in_a_firewall_that_appears_and_closed_with_its_end(server: Daemon) -> None:
+def test_accept_rules_are_added_to_new_firewall_and_removed(server: Daemon) -> None:
     server.post(NETWORKS, {"name": "open", "config": {**QUIET, "ipv4.address": "10.81.0.1/24"}})
     inside(server, "nft", "add table ip filter")
     inside(server, "nft", "add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }")
@@ -78,7 +78,7 @@ def test_a_network_is_opened_in_a_firewall_that_appears_and_closed_with_its_end(
         inside(server, "nft", "delete table ip filter")
 
 
-def test_a_network_that_somebody_keeps_deleting_is_mended_ever_less_often(server: Daemon) -> None:
+def test_repair_of_repeatedly_deleted_bridge_backs_off(server: Daemon) -> None:
     server.post(NETWORKS, {"name": "fought", "config": QUIET})
     deleted, end = 0, time.monotonic() + 3
     while time.monotonic() < end:

@@ -1,4 +1,4 @@
-"""Fans: containers of all members reach each other by addresses that tell where they are."""
+"""Fan networks, which connect the containers of all members."""
 
 from collections.abc import Iterator
 
@@ -14,7 +14,7 @@ FAN = {"bridge.mode": "fan", "fan.underlay_subnet": "10.94.0.0/24"}
 
 @pytest.fixture
 def fan(cluster: Cluster) -> Iterator[None]:
-    """A fan of all members, `fan0`."""
+    """The fan network `fan0` on all members."""
     cluster[1].post(NETWORKS, {"name": "fan0", "config": FAN})
     yield
     cluster[1].delete(f"{NETWORKS}/fan0")
@@ -25,9 +25,7 @@ def fan(cluster: Cluster) -> Iterator[None]:
 
 
 @pytest.mark.extension("network")
-def test_containers_of_a_fan_reach_each_other_over_members(
-    cluster: Cluster, fan: None, cluster_fingerprint: str
-) -> None:
+def test_fan_connects_containers_across_members(cluster: Cluster, fan: None, cluster_fingerprint: str) -> None:
     devices = {"eth0": {"type": "nic", "nictype": "bridged", "parent": "fan0", "name": "eth0"}}
     names = ("here", "beside", "there")
     source = {"type": "image", "fingerprint": cluster_fingerprint}
@@ -49,7 +47,7 @@ def test_containers_of_a_fan_reach_each_other_over_members(
     cluster[3].lxc("delete", "--force", *names)
 
 
-def test_a_fan_that_cannot_be_leaves_nothing(cluster: Cluster, fan: None) -> None:
+def test_invalid_fan_is_rejected_without_leftovers(cluster: Cluster, fan: None) -> None:
     def refuse(words: str, **config: str) -> None:
         given = {key.replace("__", "."): value for key, value in config.items()}
         with pytest.raises(ApiError, match=words):
@@ -62,8 +60,8 @@ def test_a_fan_that_cannot_be_leaves_nothing(cluster: Cluster, fan: None) -> Non
     refuse("No default gateway for IPv4", bridge__mode="fan")
     refuse("Only /16 or /24 underlays", bridge__mode="fan", fan__underlay_subnet="10.0.0.0/8")
     refuse(r"No address found in subnet 10\.1\.0\.0/16", bridge__mode="fan", fan__underlay_subnet="10.1.0.0/16")
-    refuse("fan.type=ipip needs a patch that only Ubuntu's kernels have: use vxlan", fan__type="ipip", **underlay)
-    taken = "has the name, or the port and id, of another interface of this host. A fan shares port 8472 with no tunnel"
+    refuse("fan.type=ipip requires a kernel patch that only Ubuntu has", fan__type="ipip", **underlay)
+    taken = "or the same port and ID, as another interface on this host. A fan cannot share port 8472 with a tunnel"
     refuse(f"fan1-fan {taken}", fan__overlay_subnet="10.66.0.0/16", **underlay)
     tunnel = {"tunnel__t__protocol": "vxlan", "tunnel__t__interface": "eth0"}
     refuse(f"fan1-t {taken}", ipv4__address="none", ipv6__address="none", **tunnel)

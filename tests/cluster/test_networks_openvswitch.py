@@ -1,4 +1,4 @@
-"""Networks whose bridges are made by Open vSwitch: in its own process, or in the kernel where that has the module."""
+"""Open vSwitch bridges, with the kernel datapath if available and the userspace one otherwise."""
 
 import os
 import signal
@@ -29,7 +29,7 @@ TUNNEL = {"tunnel.t.protocol": "vxlan", "tunnel.t.interface": "eth0", "tunnel.t.
 
 @pytest.fixture(scope="module")
 def switches(directory: Path) -> Iterator[list[OpenVSwitch]]:
-    """Those of the members, in their order."""
+    """The members' Open vSwitch instances, in member order."""
     subprocess.run(["modprobe", "openvswitch"], capture_output=True)  # Not every kernel has it.
     made: list[OpenVSwitch] = []
     yield made
@@ -39,7 +39,7 @@ def switches(directory: Path) -> Iterator[list[OpenVSwitch]]:
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path, switches: list[OpenVSwitch]) -> Iterator[Cluster]:
-    """Two members, each with an Open vSwitch."""
+    """Two members, each with its own Open vSwitch."""
     made = Cluster(directory / "o", 2, PREFIX + "o", "10.97.0")
     try:
         for member in made.members:
@@ -53,7 +53,7 @@ def cluster(directory: Path, switches: list[OpenVSwitch]) -> Iterator[Cluster]:
 
 @pytest.fixture
 def make(cluster: Cluster, cluster_fingerprint: str) -> Iterator[Make]:
-    """Makes running containers on the first member."""
+    """A factory of running containers on the first member."""
     with boxes(cluster, cluster_fingerprint) as create:
         yield create
 
@@ -63,18 +63,18 @@ def inside(member: Daemon, *command: str) -> str:
 
 
 def ports(box: Box) -> set[str]:
-    """The host's ends of a container's interfaces."""
+    """Return the host-side names of a container's interfaces."""
     return {str(one["host_name"]) for one in box.network().values() if one["host_name"]}
 
 
 def gets_a_lease(box: Box, interface: str = "eth0") -> str:
-    """Its address, once it has one."""
+    """Wait for a DHCP lease and return the address."""
     line = f"ip -4 -o addr show {interface} | grep -o '10[.]95[0-9.]*' | head -1"
     return str(within(20, "a lease", lambda: box.run("sh", "-c", line).strip()))
 
 
 @pytest.mark.extension("network")
-def test_containers_have_leases_names_and_a_way_out(cluster: Cluster, make: Make, switches: list[OpenVSwitch]) -> None:
+def test_containers_get_dhcp_dns_and_nat(cluster: Cluster, make: Make, switches: list[OpenVSwitch]) -> None:
     one, other = make(), make()
     address = gets_a_lease(one)
     gets_a_lease(other)
@@ -86,14 +86,14 @@ def test_containers_have_leases_names_and_a_way_out(cluster: Cluster, make: Make
     assert cluster[2].get(NETWORK)["type"] == "bridge"
 
 
-def test_nics_come_and_go_and_leave_no_port(cluster: Cluster, make: Make, switches: list[OpenVSwitch]) -> None:
+def test_detached_nics_leave_no_ports(cluster: Cluster, make: Make, switches: list[OpenVSwitch]) -> None:
     box, nic = make(), {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}
     box.plug(more=nic | {"name": "eth1", "limits.ingress": "2Mbit"})
     box.run("sh", "-c", "ip link set eth0 down; udhcpc -i eth1 -n -q")
     assert len(ports(box)) == 2 and set(switches[0].ask("list-ports", "lxdbr0").split()) == ports(box)
-    with pytest.raises(ApiError, match="'lxdbr0' is a bridge of Open vSwitch: 'odd' has no security.mac_filtering"):
+    with pytest.raises(ApiError, match="security.mac_filtering on nic 'odd': 'lxdbr0' is an Open vSwitch bridge"):
         box.plug(odd=nic | {"security.mac_filtering": "true"})
-    box.plug(third=nic)  # The switch looks at all its ports then.
+    box.plug(third=nic)  # This makes the switch reconfigure all its ports.
     limited = box.network()["eth1"]["host_name"]
     assert "rate 2Mbit" in inside(cluster[1], "tc", "class", "show", "dev", limited)
     box.unplug("more", "third")
@@ -104,9 +104,7 @@ def test_nics_come_and_go_and_leave_no_port(cluster: Cluster, make: Make, switch
     within(10, "no port is left", lambda: switches[0].ask("list-ports", "lxdbr0").split() == [])
 
 
-def test_a_bridge_that_is_made_anew_has_its_containers_again(
-    cluster: Cluster, make: Make, switches: list[OpenVSwitch]
-) -> None:
+def test_recreated_bridge_reconnects_containers(cluster: Cluster, make: Make, switches: list[OpenVSwitch]) -> None:
     def reaches_the_host() -> bool:
         return not box.fails("ping", "-c", "1", "-w", "1", "10.95.0.1")
 
@@ -122,7 +120,9 @@ def test_a_bridge_that_is_made_anew_has_its_containers_again(
         within(15, f"it is in the bridge of driver {driver}", reaches_the_host)
 
 
-def test_tunnels_and_external_interfaces_are_ports(cluster: Cluster, make: Make, switches: list[OpenVSwitch]) -> None:
+def test_tunnels_and_external_interfaces_become_ports(
+    cluster: Cluster, make: Make, switches: list[OpenVSwitch]
+) -> None:
     inside(cluster[1], "ip", "link", "add", "ext0", "type", "veth", "peer", "name", "far0")
     inside(cluster[1], "ip", "link", "set", "far0", "up")
     try:
@@ -141,7 +141,7 @@ def test_tunnels_and_external_interfaces_are_ports(cluster: Cluster, make: Make,
         inside(cluster[1], "ip", "link", "del", "ext0")
 
 
-def test_a_nic_is_in_its_vlan_from_its_start_on(make: Make) -> None:
+def test_nic_vlan_applies_by_hotplug_and_at_start(make: Make) -> None:
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth1"}
     one, two, other = make(), make(), make()
     for number, (box, vlan) in enumerate(((one, "7"), (two, "7"), (other, "8")), 1):
@@ -154,18 +154,18 @@ def test_a_nic_is_in_its_vlan_from_its_start_on(make: Make) -> None:
 
 
 @pytest.mark.skipif(not has_module("8021q"), reason="this kernel has no VLANs")
-def test_frames_of_a_vlan_pass_between_containers(make: Make) -> None:
+def test_tagged_frames_pass_between_containers(make: Make) -> None:
     for number, box in enumerate((one := make(config=PRIVILEGED), make(config=PRIVILEGED)), 1):
         box.run("ip", "link", "add", "link", "eth0", "name", "eth0.5", "type", "vlan", "id", "5")
         box.run("sh", "-c", f"ip addr add 192.168.79.{number}/24 dev eth0.5; ip link set eth0.5 up")
     one.run("ping", "-c", "1", "-w", "5", "192.168.79.2")
 
 
-def test_a_container_does_not_wait_for_a_switch_that_has_fallen(make: Make, switches: list[OpenVSwitch]) -> None:
+def test_start_fails_fast_when_switch_is_down(make: Make, switches: list[OpenVSwitch]) -> None:
     box = make()
     switches[0].fall()
     try:
-        with pytest.raises(ApiError, match="Open vSwitch does not answer: start its service, openvswitch-switch$"):
+        with pytest.raises(ApiError, match="Open vSwitch is not responding: start the openvswitch-switch service$"):
             box.restart()
     finally:
         switches[0].start()
@@ -173,7 +173,7 @@ def test_a_container_does_not_wait_for_a_switch_that_has_fallen(make: Make, swit
     gets_a_lease(box)
 
 
-def test_a_network_goes_with_its_bridge(cluster: Cluster, switches: list[OpenVSwitch]) -> None:
+def test_network_delete_removes_bridge(cluster: Cluster, switches: list[OpenVSwitch]) -> None:
     cluster[1].post("/1.0/networks", {"name": "short", "config": {"bridge.driver": "openvswitch"}})
     assert "short" in switches[1].ask("list-br").split()
     cluster[1].delete("/1.0/networks/short")

@@ -1,4 +1,4 @@
-"""A member that lost the majority: it shows what it knows, runs its containers, changes nothing, and tells later."""
+"""Without quorum a member serves stale reads, runs its containers and reports their state later."""
 
 import json
 import time
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def lonely(cluster: Cluster, image: bytes) -> Iterator[Daemon]:
-    """The first of three members, with a stopped container `alone`; the others are killed, and come back afterwards."""
+    """The first of three members, with the stopped container `alone`. The others are down until teardown."""
     first, *others = cluster.members
     within(10, "all three vote", lambda: all(one["database"] for one in first.get("/1.0/cluster/members?recursion=1")))
     first.ask("POST", "/1.0/images", image)
@@ -48,7 +48,7 @@ def change(member: Daemon, action: str) -> None:
 
 
 def refused(member: Daemon, method: str, path: str, body: object) -> str:
-    """The words of a 503 that came within a second."""
+    """Check that a request fails with 503 within a second and return the error message."""
     started = time.monotonic()
     with pytest.raises(ApiError) as error:
         member.ask(method, path, body)
@@ -57,7 +57,7 @@ def refused(member: Daemon, method: str, path: str, body: object) -> str:
     return str(error.value)
 
 
-def test_without_a_quorum_containers_run_and_are_reported_later(cluster: Cluster, lonely: Daemon) -> None:
+def test_state_changes_without_quorum_are_reported_later(cluster: Cluster, lonely: Daemon) -> None:
     started = time.monotonic()
     _, headers, body = lonely.request("GET", "/1.0/containers")
     assert time.monotonic() - started < 1
@@ -68,7 +68,7 @@ def test_without_a_quorum_containers_run_and_are_reported_later(cluster: Cluster
     assert lonely.post("/1.0/containers/alone/exec", command)["metadata"]["return"] == 0
 
     assert "m2" in (words := refused(lonely, "POST", "/1.0/profiles", {"name": "lost"})) and "m3" in words
-    refused(lonely, "POST", "/1.0/profiles", {"name": "default"})  # whether it exists is not known either
+    refused(lonely, "POST", "/1.0/profiles", {"name": "default"})  # A name conflict cannot be confirmed either.
     with pytest.raises(ApiError, match="m2"):
         lonely.patch("/1.0/containers/alone", {"config": {"user.x": "1"}})
     change(lonely, "stop")
@@ -87,7 +87,7 @@ def test_without_a_quorum_containers_run_and_are_reported_later(cluster: Cluster
     assert not list((lonely.directory / "notes" / "unreported").iterdir())
 
 
-def test_a_member_that_starts_without_a_quorum_does_the_same(cluster: Cluster, lonely: Daemon) -> None:
+def test_member_started_without_quorum_manages_containers(cluster: Cluster, lonely: Daemon) -> None:
     change(lonely, "start")
     lonely.kill()
     lonely.start().wait_ready_without_quorum()
@@ -109,7 +109,7 @@ def test_a_member_that_starts_without_a_quorum_does_the_same(cluster: Cluster, l
     change(lonely, "stop")
 
 
-def test_what_was_stopped_without_a_quorum_does_not_start_with_the_daemon(cluster: Cluster, lonely: Daemon) -> None:
+def test_container_stopped_without_quorum_is_not_autostarted(cluster: Cluster, lonely: Daemon) -> None:
     bring_back(others := cluster.members[1:])
     change(lonely, "start")
     for member in others:
@@ -123,7 +123,7 @@ def test_what_was_stopped_without_a_quorum_does_not_start_with_the_daemon(cluste
     assert lonely.get("/1.0/containers/alone")["status"] == "Stopped"
 
 
-def test_the_end_of_the_host_ends_containers_without_a_quorum_too(cluster: Cluster, lonely: Daemon) -> None:
+def test_host_shutdown_stops_containers_without_quorum(cluster: Cluster, lonely: Daemon) -> None:
     change(lonely, "start")
     lonely.kill()
     lonely.start().wait_ready_without_quorum()

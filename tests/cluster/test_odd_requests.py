@@ -1,5 +1,4 @@
-"""Requests that nobody should send: each route answers them in words of ours, and no number or text of a client's
-makes an error of the server's."""
+"""Malformed requests to every route produce neither Python error texts nor tracebacks."""
 
 import json
 import re
@@ -36,8 +35,8 @@ BODIES = [
 OURS = re.compile(
     r"codec can't|object at 0x|invalid literal|NoneType|embedded null|\[Errno|integer string|has no attribute|Error\("
 )
-"""Words that only Python uses."""
-# Each request for a backup makes one; the others end the server, or what it is part of.
+"""Matches error texts that come from Python itself."""
+# Every backup request would create a backup. The other routes stop the server or change its cluster.
 LEFT_OUT = {
     "/1.0/containers/<name>/backups",
     "/1.0/instances/<name>/backups",
@@ -49,7 +48,7 @@ LEFT_OUT = {
 
 
 def requests(route: Route) -> Iterator[tuple[str, bytes | None]]:
-    """Paths and bodies for one route: each part of the request is odd by itself."""
+    """Yield paths and bodies for a route, each with one malformed part."""
     usual = re.sub(r"<[^>]+>", "odd", route.path)
     changes = route.method not in ("GET", "DELETE", "ANY")
     if "<" in route.path:
@@ -63,7 +62,7 @@ def requests(route: Route) -> Iterator[tuple[str, bytes | None]]:
 
 @pytest.fixture(scope="module")
 def odd(server: Daemon, fingerprint: str) -> Iterator[Daemon]:
-    """A server with an object `odd` of each kind."""
+    """A server with an object named `odd` of each type."""
     source = {"type": "image", "fingerprint": fingerprint}
     server.post("/1.0/containers", {"name": "odd", "source": source})
     server.put("/1.0/containers/odd/state", {"action": "start"})
@@ -82,7 +81,7 @@ ROUTES = routes.declarations()
     [one for one in ROUTES if not (one.websocket or one.long or one.path in LEFT_OUT)],
     ids=lambda route: f"{route.method} {route.path}",
 )
-def test_odd_requests_are_refused_in_words(odd: Daemon, route: Route) -> None:
+def test_malformed_requests_leak_no_python_errors(odd: Daemon, route: Route) -> None:
     method = "GET" if route.method == "ANY" else route.method
     before = len(odd.output())
     for path, body in requests(route):
@@ -107,9 +106,9 @@ for _ in range(50):
 """
 
 
-def test_a_stranger_who_hangs_up_on_the_refusal_of_a_websocket_leaves_no_traceback(server: Daemon) -> None:
+def test_disconnect_during_websocket_rejection_logs_no_traceback(server: Daemon) -> None:
     assert server.host is not None
-    server.patch("/1.0", {"config": {"core.https_address": server.address}})  # An odd PUT above has unset it.
+    server.patch("/1.0", {"config": {"core.https_address": server.address}})  # A malformed PUT above has unset it.
     before = len(server.output())
     run(*server.host.enter, sys.executable, "-c", _HANG_UP, server.address.partition(":")[0])
     server.get("/1.0")

@@ -1,4 +1,4 @@
-"""A member starts alone on documents that lack the last starts and stops of its containers."""
+"""A member starts without quorum on a database that is older than the state of its host."""
 
 import os
 import signal
@@ -54,7 +54,7 @@ def pid_of(member: Daemon) -> int:
 
 
 def runs(member: Daemon) -> bool:
-    """Whether the container has a monitor, whatever the daemon says."""
+    """Return whether an LXC monitor is running, regardless of what the daemon reports."""
     return (
         subprocess.run(["pgrep", "-f", rf"^\[lxc monitor\] {member.directory}/"], capture_output=True).returncode == 0
     )
@@ -62,7 +62,7 @@ def runs(member: Daemon) -> bool:
 
 @contextmanager
 def forgotten(three: Cluster, member: Daemon) -> Iterator[None]:
-    """The member's disk lacks what is committed in the block. Then all fall."""
+    """Keep what is committed in the block off the member's disk, then kill all members."""
     time.sleep(3 * IDLE_COMMIT)
     with at(member, "stall"):
         yield
@@ -72,10 +72,10 @@ def forgotten(three: Cluster, member: Daemon) -> Iterator[None]:
 
 @contextmanager
 def alone(three: Cluster, member: Daemon) -> Iterator[None]:
-    """The member starts first, and the others after the block."""
-    said = member.output().count("this start is not recorded yet")
+    """Start the member alone, and the others after the block."""
+    said = member.output().count("cannot record the daemon start")
     member.start().wait_ready_without_quorum()
-    within(20, "it goes on alone", lambda: member.output().count("this start is not recorded yet") > said)
+    within(20, "it goes on alone", lambda: member.output().count("cannot record the daemon start") > said)
     time.sleep(3)  # For its containers.
     yield
     for one in three.members:
@@ -86,7 +86,7 @@ def alone(three: Cluster, member: Daemon) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("autostart", ["", "false"])
-def test_a_start_that_they_lack_counts_once_the_others_are_back(three: Cluster, member: Daemon, autostart: str) -> None:
+def test_lost_start_takes_effect_once_quorum_returns(three: Cluster, member: Daemon, autostart: str) -> None:
     create(member, {"boot.autostart": autostart})
     with forgotten(three, member):
         pid = start(member)
@@ -99,8 +99,8 @@ def test_a_start_that_they_lack_counts_once_the_others_are_back(three: Cluster, 
     assert member.get(f"{URL}/state")["status"] == wanted
 
 
-def test_what_was_done_right_before_all_fell_is_known_to_who_starts_alone(three: Cluster, member: Daemon) -> None:
-    """Its log has the entries, but not that they are committed."""
+def test_last_change_before_crash_is_applied_without_quorum(three: Cluster, member: Daemon) -> None:
+    """The member's log has the entries but not their commit index."""
     create(member, {"security.privileged": "true", "boot.autostart": "true"})
     member.patch(URL, {"config": {"security.privileged": "false"}})
     last = member.get("/internal/cluster/standing")["index"]
@@ -112,8 +112,8 @@ def test_what_was_done_right_before_all_fell_is_known_to_who_starts_alone(three:
         assert Path(f"/proc/{pid}/uid_map").read_text().split()[1] != "0"
 
 
-def test_who_lacks_what_it_has_done_leaves_its_host_alone_and_says_so(three: Cluster, member: Daemon) -> None:
-    """The disk that was taken from the container is not plugged again, at the second start either."""
+def test_stale_member_leaves_host_unchanged_and_reports_it(three: Cluster, member: Daemon) -> None:
+    """The detached disk is not attached again, even after a second restart."""
     create(member)
     member.patch(URL, {"devices": {"d": {"type": "disk", "source": "/usr/share", "path": "/mnt/d"}}})
     pid = start(member)
@@ -130,7 +130,7 @@ def test_who_lacks_what_it_has_done_leaves_its_host_alone_and_says_so(three: Clu
     assert pid_of(member) == pid
 
 
-def test_a_running_container_that_they_lack_is_taken_up(three: Cluster, member: Daemon) -> None:
+def test_running_container_missing_from_stale_database_is_reattached(three: Cluster, member: Daemon) -> None:
     with forgotten(three, member):
         create(member)
         pid = start(member)
@@ -141,8 +141,8 @@ def test_a_running_container_that_they_lack_is_taken_up(three: Cluster, member: 
     assert found == pid
 
 
-def test_stored_processes_that_they_lack_stay(three: Cluster, member: Daemon) -> None:
-    """The folder is that of such a stop, which needs CRIU."""
+def test_checkpoint_missing_from_stale_database_is_kept(three: Cluster, member: Daemon) -> None:
+    """The directory simulates a stateful stop, which would need CRIU."""
     create(member)
     start(member)
     with forgotten(three, member):
@@ -154,7 +154,7 @@ def test_stored_processes_that_they_lack_stay(three: Cluster, member: Daemon) ->
     assert not pid_of(member)
 
 
-def test_what_was_stopped_meanwhile_does_not_start_a_second_time(three: Cluster, member: Daemon) -> None:
+def test_stopped_container_is_not_autostarted_again_with_quorum(three: Cluster, member: Daemon) -> None:
     create(member, {"boot.autostart": "true"})
     with forgotten(three, member):
         pass
@@ -164,8 +164,8 @@ def test_what_was_stopped_meanwhile_does_not_start_a_second_time(three: Cluster,
     assert not pid_of(member)
 
 
-def test_a_key_is_not_used_before_all_have_it_on_their_disks(three: Cluster) -> None:
-    """Who starts without it refuses the leader, which alone could tell it."""
+def test_new_key_is_not_used_before_all_members_persist_it(three: Cluster) -> None:
+    """A member that restarts without the key would reject the leader, its only source of the key."""
     leader, slow, pair = three.leader(), follower(three), keypair.make()
     with at(slow, "stall"):
         with suppress(ApiError):
@@ -175,7 +175,7 @@ def test_a_key_is_not_used_before_all_have_it_on_their_disks(three: Cluster) -> 
     leader.put("/internal/certificate", {"certificate": pair.certificate, "key": pair.key})
 
 
-def test_a_start_does_not_record_an_old_map(three: Cluster, member: Daemon) -> None:
+def test_start_does_not_record_stale_idmap(three: Cluster, member: Daemon) -> None:
     """The next start would shift the files a second time."""
     create(member, {"security.privileged": "true"})
     member.put(f"{URL}/state", {"action": "start"})
@@ -188,13 +188,12 @@ def test_a_start_does_not_record_an_old_map(three: Cluster, member: Daemon) -> N
     with alone(three, member), suppress(ApiError):
         start(member)
     with suppress(ApiError):
-        member.put(f"{URL}/state", {"action": "stop", "force": True})  # What waits is reported with it.
+        member.put(f"{URL}/state", {"action": "stop", "force": True})  # This also flushes the queued state report.
     assert member.get(URL)["config"]["volatile.last_state.idmap"] == shifted != "[]"
 
 
-def test_what_is_not_ephemeral_any_more_stays(three: Cluster, member: Daemon) -> None:
-    """A full disk has kept the bookmark behind. The others come back between the look at the documents and the
-    deletion."""
+def test_container_that_is_no_longer_ephemeral_is_kept(three: Cluster, member: Daemon) -> None:
+    """A full disk kept the applied index behind. Quorum returns between the database check and the delete."""
     create(member)
     member.patch(URL, {"ephemeral": True})
     pid = start(member)
@@ -209,8 +208,8 @@ def test_what_is_not_ephemeral_any_more_stays(three: Cluster, member: Daemon) ->
     assert member.get("/1.0/containers") == [URL]
 
 
-def test_files_do_not_start_as_the_container_that_had_their_name(three: Cluster, member: Daemon) -> None:
-    """That one was privileged."""
+def test_files_do_not_start_under_stale_namesake_record(three: Cluster, member: Daemon) -> None:
+    """The earlier container of that name was privileged."""
     create(member, {"security.privileged": "true", "boot.autostart": "true"})
     with forgotten(three, member):
         member.delete(URL)
@@ -220,8 +219,8 @@ def test_files_do_not_start_as_the_container_that_had_their_name(three: Cluster,
     assert not pid_of(member)
 
 
-def test_nor_when_it_is_recovered_on_those_documents(directory: Path, image: bytes) -> None:
-    """The files stay, as unknown ones. A container without such rights is adopted as it was."""
+def test_recovery_does_not_start_files_under_stale_namesake_record(directory: Path, image: bytes) -> None:
+    """The files are kept as orphans. An unprivileged container is adopted with its configuration."""
     with closing(three_running(_PLAYED, directory, "r")) as made:
         member = follower(three := next(made))
         member.post("/1.0/images", image)
@@ -240,7 +239,7 @@ def test_nor_when_it_is_recovered_on_those_documents(directory: Path, image: byt
         assert member.get("/1.0/containers/plain")["config"]["user.note"] == "kept"
 
 
-def test_no_files_are_shifted_twice_after_such_a_recovery(directory: Path, image: bytes) -> None:
+def test_recovery_does_not_shift_files_twice(directory: Path, image: bytes) -> None:
     with closing(three_running(_PLAYED, directory, "t")) as made:
         member = follower(three := next(made))
         member.post("/1.0/images", image)
@@ -265,7 +264,7 @@ def test_no_files_are_shifted_twice_after_such_a_recovery(directory: Path, image
             assert owners_after_a_start() == owners and all(owners) and len(owners) == 2
 
 
-def test_a_recovery_does_not_end_a_deletion_on_the_files_of_the_next_container(directory: Path) -> None:
+def test_recovery_does_not_finish_delete_on_recreated_container(directory: Path) -> None:
     with closing(three_running(_PLAYED, directory, "d")) as made, ThreadPoolExecutor() as pool, ExitStack() as removal:
         make(member := follower(three := next(made)), "c")
         flag = removal.enter_context(at(member, "remove"))
@@ -281,7 +280,7 @@ def test_a_recovery_does_not_end_a_deletion_on_the_files_of_the_next_container(d
         assert mark(member, "c").exists() and mark(member, "c/s").exists()
 
 
-def test_a_recovery_does_not_make_the_next_container_ephemeral(directory: Path, image: bytes) -> None:
+def test_recovery_does_not_make_recreated_container_ephemeral(directory: Path, image: bytes) -> None:
     with closing(three_running(_PLAYED, directory, "e")) as made:
         member = follower(three := next(made))
         member.post("/1.0/images", image)
@@ -299,7 +298,7 @@ def test_a_recovery_does_not_make_the_next_container_ephemeral(directory: Path, 
         assert mark(member, "c").with_name("rootfs").is_dir()
 
 
-def test_the_end_of_the_host_ends_what_runs_there_all_the_same(three: Cluster, member: Daemon) -> None:
+def test_host_shutdown_stops_containers_despite_stale_database(three: Cluster, member: Daemon) -> None:
     with forgotten(three, member):
         create(member)
         start(member)
@@ -310,8 +309,8 @@ def test_the_end_of_the_host_ends_what_runs_there_all_the_same(three: Cluster, m
         member.start()
 
 
-def test_who_has_a_full_disk_stops_containers_alone_too(three: Cluster, member: Daemon) -> None:
-    """Its log cannot catch up, so its bookmark does not go ahead."""
+def test_member_with_full_disk_stops_containers_without_quorum(three: Cluster, member: Daemon) -> None:
+    """Its log cannot catch up, so its persisted applied index must not advance."""
     create(member)
     pid = start(member)
     with at(member, "full"):
@@ -330,8 +329,8 @@ def test_who_has_a_full_disk_stops_containers_alone_too(three: Cluster, member: 
     within(10, "that is reported", lambda: not any((member.directory / "notes/unreported").iterdir()))
 
 
-def test_who_has_a_full_disk_stops_containers_once_the_others_have_told_it_all(three: Cluster, member: Daemon) -> None:
-    """Its bookmark may have moved before it knew of the disk. Its start cannot be recorded."""
+def test_member_with_full_disk_stops_containers_after_catching_up(three: Cluster, member: Daemon) -> None:
+    """Its applied index may have advanced before it noticed the full disk, and its start cannot be recorded."""
     create(member)
     pid = start(member)
     with at(member, "full"):
@@ -344,8 +343,8 @@ def test_who_has_a_full_disk_stops_containers_once_the_others_have_told_it_all(t
     within(10, "that is reported", lambda: not any((member.directory / "notes/unreported").iterdir()))
 
 
-def test_a_network_that_was_deleted_does_not_come_back(three: Cluster, member: Daemon) -> None:
-    """No document would be left by which it is removed again."""
+def test_deleted_network_is_not_recreated(three: Cluster, member: Daemon) -> None:
+    """No record would remain to remove it again."""
     create(member)
     for one in three.members:
         member.post(f"/1.0/networks?target={one.name}", {"name": "gone0"})
@@ -357,8 +356,8 @@ def test_a_network_that_was_deleted_does_not_come_back(three: Cluster, member: D
     assert "/1.0/networks/gone0" not in member.get("/1.0/networks")
 
 
-def test_no_file_is_written_by_an_old_map(three: Cluster, member: Daemon) -> None:
-    """It would belong to the host's root, and to nobody in the container."""
+def test_file_push_with_stale_idmap_is_rejected(three: Cluster, member: Daemon) -> None:
+    """The file would belong to host root, which is unmapped in the container."""
     create(member)
     with at(member, "shifts"), forgotten(three, member):
         start(member)
@@ -367,7 +366,7 @@ def test_no_file_is_written_by_an_old_map(three: Cluster, member: Daemon) -> Non
     assert status == 503
 
 
-def test_what_runs_unreported_is_not_deleted_before_it_is_taken_up(three: Cluster, member: Daemon) -> None:
+def test_unreported_running_container_is_not_deleted_before_reattach(three: Cluster, member: Daemon) -> None:
     create(member)
     for one in (others := [one for one in three.members if one is not member]):
         one.kill()

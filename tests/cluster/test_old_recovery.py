@@ -1,4 +1,4 @@
-"""A member is recovered on documents that lack its last work: no data are lost by that."""
+"""Recovering a cluster from a member with a stale database loses no data."""
 
 import os
 import time
@@ -41,7 +41,7 @@ def volume(member: Daemon) -> Path:
 
 
 def recover_in_a_deletion(three: Cluster, member: Daemon, path: str, make_again: Callable[[], object]) -> None:
-    """Its disk has the beginning of the deletion, and lacks its end and the next object of that name."""
+    """Recover a member whose log has the start of a delete, but neither its end nor the recreation."""
     with ThreadPoolExecutor() as pool, ExitStack() as removal:
         removal.enter_context(at(member, "purge"))
         deleted = pool.submit(member.delete, path)
@@ -53,7 +53,7 @@ def recover_in_a_deletion(three: Cluster, member: Daemon, path: str, make_again:
 
 
 @pytest.mark.parametrize("three", ["v"], indirect=True)
-def test_no_deletion_is_ended_on_the_next_volume(three: Cluster) -> None:
+def test_recovery_does_not_finish_delete_on_recreated_volume(three: Cluster) -> None:
     make_volume(member := follower(three))
     recover_in_a_deletion(three, member, f"{CUSTOM}/custom/v", lambda: make_volume(member))
     time.sleep(2)  # For the reconciler, which has no event for doing nothing.
@@ -61,14 +61,14 @@ def test_no_deletion_is_ended_on_the_next_volume(three: Cluster) -> None:
 
 
 @pytest.mark.parametrize("three", ["s"], indirect=True)
-def test_no_deletion_is_ended_on_the_next_snapshot(three: Cluster) -> None:
+def test_recovery_does_not_finish_delete_on_recreated_snapshot(three: Cluster) -> None:
     make(member := follower(three), "c")
     recover_in_a_deletion(three, member, f"{URL}/snapshots/s", lambda: member.post(f"{URL}/snapshots", {"name": "s"}))
     assert mark(member, "c/s").exists()
 
 
 @pytest.mark.parametrize("three", ["n"], indirect=True)
-def test_a_note_that_a_power_cut_brought_back_deletes_no_container(three: Cluster) -> None:
+def test_intent_record_revived_by_power_loss_deletes_no_container(three: Cluster) -> None:
     make(member := follower(three), "c")
     with forgotten(three, member):
         make(member, "other")
@@ -78,7 +78,7 @@ def test_a_note_that_a_power_cut_brought_back_deletes_no_container(three: Cluste
 
 
 @pytest.mark.parametrize("three", ["u"], indirect=True)
-def test_a_volume_that_belongs_to_a_user_keeps_its_owners(three: Cluster, image: bytes) -> None:
+def test_volume_owned_by_non_root_user_keeps_ownership(three: Cluster, image: bytes) -> None:
     (member := follower(three)).post("/1.0/images", image)
     make_volume(member)
     create(member)
@@ -99,7 +99,7 @@ def test_a_volume_that_belongs_to_a_user_keeps_its_owners(three: Cluster, image:
 
 
 @pytest.mark.parametrize("three", ["p"], indirect=True)
-def test_files_get_no_rights_by_an_old_default_profile(three: Cluster, image: bytes) -> None:
+def test_stale_default_profile_grants_no_privileges(three: Cluster, image: bytes) -> None:
     (member := follower(three)).post("/1.0/images", image)
     member.patch("/1.0/profiles/default", {"config": {"security.privileged": "true"}})
     with forgotten(three, member):
@@ -111,7 +111,7 @@ def test_files_get_no_rights_by_an_old_default_profile(three: Cluster, image: by
 
 
 @pytest.mark.parametrize("three", ["b"], indirect=True)
-def test_a_backup_of_the_store_keeps_its_containers_there(three: Cluster, tmp_path: Path) -> None:
+def test_restore_from_database_backup_keeps_its_containers(three: Cluster, tmp_path: Path) -> None:
     make(member := follower(three), "c")
     member.command("cluster", "backup", str(tmp_path / "backup"))
     with forgotten(three, member):

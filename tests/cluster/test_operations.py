@@ -1,4 +1,4 @@
-"""Operations and events of three members as their clients see them, also when a member goes away in the middle."""
+"""Operations and events across members, including when a member crashes."""
 
 import json
 import subprocess
@@ -26,14 +26,14 @@ def container(cluster: Cluster, image: bytes) -> str:
 
 @pytest.fixture
 def monitor(cluster: Cluster, tmp_path: Path) -> Iterator[Path]:
-    """What `lxc monitor` on the first member writes."""
+    """The file to which `lxc monitor` on the first member writes."""
     out = tmp_path / "events"
     assert cluster[1].host is not None
     with out.open("wb") as file:
         running = subprocess.Popen(
             [*cluster[1].host.enter, "lxc", "monitor", "--format", "json"], env=cluster[1].environment, stdout=file
         )
-        # Its socket is there once it hears the first event.
+        # The monitor is connected once it has received an event.
         within(
             10, "the monitor hears", lambda: cluster[1].get("/1.0/operations") is not None and _poke(cluster[1], out)
         )
@@ -43,25 +43,25 @@ def monitor(cluster: Cluster, tmp_path: Path) -> Iterator[Path]:
 
 
 def _poke(member: Daemon, out: Path) -> bool:
-    """Makes something happen; whether the monitor heard anything yet."""
+    """Trigger an event and return whether the monitor has received any."""
     member.patch("/1.0/containers/worker", {"config": {"user.poke": str(time.monotonic())}})
     return out.stat().st_size > 0
 
 
 def heard(out: Path) -> list[dict]:  # type: ignore[type-arg]
-    """The events that the monitor has written whole."""
+    """Return the events that the monitor has written completely."""
     return [json.loads(line) for line in out.read_text().splitlines() if line.endswith("}")]
 
 
 def begin(through: Daemon, *command: str) -> str:
-    """Starts a command in the container without waiting for it; the URL of its operation."""
+    """Start a command in the container and return the URL of its operation."""
     body = {"command": list(command), "wait-for-websocket": False, "interactive": False, "environment": {}}
     status, headers, data = through.request("POST", "/1.0/containers/worker/exec", body)
     assert status == 202, data
     return headers["location"]
 
 
-def test_an_operation_names_its_member_and_is_found_through_all(cluster: Cluster) -> None:
+def test_operation_id_names_its_member_and_resolves_everywhere(cluster: Cluster) -> None:
     url = begin(cluster[1], "sleep", "3")
     number, _incarnation = parse_id(url.rpartition("/")[2]) or (0, 0)
     assert number == 3
@@ -71,7 +71,7 @@ def test_an_operation_names_its_member_and_is_found_through_all(cluster: Cluster
     assert cluster[2].get(f"{url}/wait")["metadata"]["return"] == 0
 
 
-def test_events_of_every_member_reach_a_monitor_on_one(cluster: Cluster, monitor: Path) -> None:
+def test_monitor_receives_events_from_all_members(cluster: Cluster, monitor: Path) -> None:
     url = begin(cluster[2], "true")
     id = url.rpartition("/")[2]
 
@@ -93,7 +93,7 @@ def test_events_of_every_member_reach_a_monitor_on_one(cluster: Cluster, monitor
     assert actions().count("container-paused") == actions().count("container-resumed") == 1
 
 
-def test_operations_of_a_member_that_goes_away_fail_visibly(cluster: Cluster, monitor: Path) -> None:
+def test_operations_of_crashed_member_fail(cluster: Cluster, monitor: Path) -> None:
     cluster[1].patch("/1.0", {"config": {"cluster.offline_threshold": "5"}})
     url = begin(cluster[2], "sleep", "100")
     id = url.rpartition("/")[2]
@@ -110,12 +110,13 @@ def test_operations_of_a_member_that_goes_away_fail_visibly(cluster: Cluster, mo
             "",
         )
 
-    assert within(15, "its failure is heard", failure) == "member m3 went away"
-    assert cluster[1].output().count("no events from a member") <= 2  # The end of the connection, and that none comes.
+    assert within(15, "its failure is heard", failure) == "member m3 restarted or went offline"
+    # One for the disconnect, one for the failed reconnect.
+    assert cluster[1].output().count("cannot receive events") <= 2
     leader = cluster.leader()
     within(5, "it is told", lambda: leader.output().count("a member is offline") == 1)
     cluster[3].start().wait_ready()
     within(5, "its return is told", lambda: "a member is online again" in leader.output())
     within(10, "the new start is known", lambda: cluster[1].get(url)["status"] == "Failure")
     for member in cluster.members:
-        assert member.get(f"{url}/wait")["err"] in ("member m3 went away", "the daemon was started anew")
+        assert member.get(f"{url}/wait")["err"] in ("member m3 restarted or went offline", "the daemon was restarted")

@@ -1,4 +1,4 @@
-"""A server with a CA: who may add himself, and whom the real client believes (spec/security.md 5)."""
+"""PKI mode: only clients and members with a certificate from the CA can become trusted."""
 
 import json
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 
 def show(folder: Path, who: str, pair: KeyPair, signer: KeyPair) -> None:
-    """Gives a client or a server its key pair and the CA."""
+    """Install a key pair and the CA certificate for a client or a server."""
     folder.mkdir(mode=0o711, parents=True, exist_ok=True)
     for name, text in (("crt", pair.certificate), ("key", pair.key), ("ca", signer.certificate)):
         (folder / f"{who}.{name}").write_text(text)
@@ -31,7 +31,7 @@ def signer() -> KeyPair:
 
 @pytest.fixture
 def guarded(directory: Path, signer: KeyPair) -> Iterator[Daemon]:
-    """A server whose certificate the CA has issued."""
+    """A server whose certificate was issued by the CA."""
     made = Cluster(directory / "k", 1, PREFIX + "k", "10.99.0")
     try:
         show(made[1].directory, "server", issued(signer, made[1].address.partition(":")[0]), signer)
@@ -43,24 +43,22 @@ def guarded(directory: Path, signer: KeyPair) -> Iterator[Daemon]:
 
 
 @pytest.mark.extension("auth_pki")
-def test_a_client_of_the_ca_adds_itself_and_no_other_does(guarded: Daemon, signer: KeyPair) -> None:
+def test_only_ca_signed_client_can_add_itself(guarded: Daemon, signer: KeyPair) -> None:
     conf, url = Path(guarded.environment["LXD_CONF"]), f"https://{guarded.address}"
     show(conf, "client", make(), signer)
     refused = guarded.lxc("remote", "add", "self", url, "--password", PASSWORD, check=False)
     assert refused.returncode and guarded.get("/1.0/certificates") == []
     show(conf, "client", issued(signer), signer)
     wrong = guarded.lxc("remote", "add", "self", url, "--password", "guess", check=False)
-    assert wrong.returncode and guarded.get("/1.0/certificates") == []  # Signed is not trusted yet.
-    guarded.lxc("remote", "add", "self", url, "--password", PASSWORD)  # The fingerprint is not asked for.
+    assert wrong.returncode and guarded.get("/1.0/certificates") == []  # A signature alone does not grant trust.
+    guarded.lxc("remote", "add", "self", url, "--password", PASSWORD)  # There is no fingerprint prompt.
     assert b"auth: trusted" in guarded.lxc("info", "self:").stdout
     show(conf, "client", issued(authority()), signer)
     assert b"auth: untrusted" in guarded.lxc("info", "self:").stdout
 
 
-def test_the_password_lets_no_server_join_that_the_ca_does_not_know(
-    guarded: Daemon, signer: KeyPair, tmp_path: Path
-) -> None:
-    """The key of a joiner is trusted from then on: who was refused as a client became root that way."""
+def test_joiner_needs_ca_signature_as_well_as_password(guarded: Daemon, signer: KeyPair, tmp_path: Path) -> None:
+    """Regression: a joiner's key becomes trusted, so a rejected client could gain full access by joining."""
     guarded.put("/1.0/cluster", {"server_name": "first", "enabled": True})
     joiner = json.dumps({"name": "second", "address": "second:8443", "password": PASSWORD, "level": LEVEL})
     url, files = f"https://{guarded.address}", (tmp_path / "client.crt", tmp_path / "client.key")
@@ -70,8 +68,8 @@ def test_the_password_lets_no_server_join_that_the_ca_does_not_know(
         assert (accepted, curl(guarded, f"{url}/1.0/profiles", pair=files)[0]) == (status, status)
 
 
-def test_a_server_without_the_ca_does_not_join(directory: Path, signer: KeyPair) -> None:
-    """It would trust any client with the password, and pass his requests on."""
+def test_server_without_ca_cannot_join(directory: Path, signer: KeyPair) -> None:
+    """It would trust any client with the password and forward that client's requests."""
     two = Cluster(directory / "two", 2, PREFIX + "l", "10.99.1")
     try:
         for member in two.members:

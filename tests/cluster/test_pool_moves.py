@@ -1,4 +1,4 @@
-"""Containers that move to another pool of their member, and what is left when it falls in between."""
+"""Moving containers between the pools of one member, including crashes during a move."""
 
 import subprocess
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def pools(cluster: Cluster) -> Iterator[Cluster]:
-    """The pool `fast` on btrfs beside the default one, and the image `padded`, which takes some time to copy."""
+    """A cluster with the btrfs pool `fast` and the image `padded`, which is slow to copy."""
     for number in (1, 2, 3):
         cluster[1].lxc("storage", "create", "fast", "btrfs", "size=1GiB", "--target", f"m{number}")
     cluster[1].lxc("storage", "create", "fast", "btrfs")
@@ -26,7 +26,7 @@ def pools(cluster: Cluster) -> Iterator[Cluster]:
 
 @pytest.fixture
 def container(pools: Cluster) -> Iterator[str]:
-    """A stopped container on the second member: `mark` says "first" in its snapshot `one`, and "second" now."""
+    """A stopped container on m2 whose `mark` contains "second", and "first" in its snapshot `one`."""
     pools[1].lxc("init", "padded", "c1", "--target", "m2")
     _write(pools[1], "first")
     pools[1].lxc("snapshot", "c1", "one")
@@ -46,7 +46,7 @@ def _read(member: Daemon, name: str) -> str:
 
 
 def _lies_in(member: Daemon, name: str) -> list[str]:
-    """The pools in which there is anything of a container, and where the links to it lead."""
+    """List a container's volumes in all pools and the targets of its symlinks."""
     state = member.mounted
     volumes = state.glob(f"storage-pools/*/*/{name}")
     links = [state / kind / name for kind in ("containers", "snapshots")]
@@ -62,7 +62,7 @@ def _whole_in(pool: str, name: str) -> list[str]:
 
 
 @pytest.mark.extension("instance_pool_move")
-def test_a_container_moves_to_another_pool_with_its_snapshots(pools: Cluster, container: str) -> None:
+def test_pool_move_includes_snapshots(pools: Cluster, container: str) -> None:
     profile = pools[1].get("/1.0/profiles/default")
     limited = {"root": {**profile["devices"]["root"], "size": "100MiB"}}
     pools[1].patch("/1.0/profiles/default", {"devices": limited})
@@ -85,7 +85,7 @@ def test_a_container_moves_to_another_pool_with_its_snapshots(pools: Cluster, co
     assert pools[1].lxc("exec", "c2", "--", "cat", "/root/mark").stdout == b"first"
 
 
-def test_a_container_moves_to_another_pool_alone(pools: Cluster, container: str) -> None:
+def test_instance_only_pool_move_drops_snapshots(pools: Cluster, container: str) -> None:
     pools[1].lxc("move", container, "c2", "--storage", "fast", "--instance-only")
     assert pools[1].get("/1.0/containers/c2/snapshots") == []
     assert _read(pools[1], "c2") == "second"
@@ -93,24 +93,24 @@ def test_a_container_moves_to_another_pool_alone(pools: Cluster, container: str)
     pools[1].lxc("snapshot", "c2", "one")
 
 
-def test_what_cannot_move_to_a_pool_is_refused(pools: Cluster, container: str) -> None:
+def test_invalid_pool_move_is_rejected(pools: Cluster, container: str) -> None:
     def refused(words: str, **fields: object) -> None:
         with pytest.raises(ApiError, match=words):
             pools[1].post("/1.0/containers/c1", {"migration": True, "pool": "fast"} | fields)
 
     refused("not found", pool="nowhere")
     refused("Invalid container name", name="-x")
-    pools[1].lxc("move", "c1", "--storage", "default")  # Where it is.
+    pools[1].lxc("move", "c1", "--storage", "default")  # A move to its current pool.
     foreign = pools[2].mounted / "storage-pools/fast/containers/c1"
     foreign.mkdir(parents=True)
-    refused("are in the way")
+    refused("an orphaned volume with that name exists")
     foreign.rmdir()
     pools[1].lxc("start", "c1")
     refused("Container is running. Stop it first")
     assert _lies_in(pools[2], "c1") == _whole_in("default", "c1")
 
 
-def test_a_pool_that_is_full_leaves_the_container_where_it_was(pools: Cluster, container: str) -> None:
+def test_move_to_full_pool_leaves_container_in_place(pools: Cluster, container: str) -> None:
     filler = pools[2].mounted / "storage-pools/fast/filler"
     with filler.open("wb") as file, pytest.raises(OSError, match="No space left"):
         while True:
@@ -124,9 +124,7 @@ def test_a_pool_that_is_full_leaves_the_container_where_it_was(pools: Cluster, c
 
 
 @pytest.mark.parametrize("pool", ["fast", "default"], ids=["to btrfs", "to dir"])
-def test_a_member_that_falls_while_it_copies_leaves_one_whole_container(
-    pools: Cluster, container: str, pool: str
-) -> None:
+def test_crash_during_pool_move_leaves_one_complete_container(pools: Cluster, container: str, pool: str) -> None:
     if pool == "default":
         pools[1].lxc("move", "c1", "--storage", "fast")
     member = pools[2]
@@ -140,15 +138,15 @@ def test_a_member_that_falls_while_it_copies_leaves_one_whole_container(
     within(20, "it starts", lambda: pools[1].put("/1.0/containers/c1/state", {"action": "start"}))
 
 
-def test_what_has_moved_survives_a_power_cut(pools: Cluster, container: str, tmp_path: Path) -> None:
-    """It is removed where it was, so what is new must not be in memory alone."""
+def test_moved_container_survives_power_loss(pools: Cluster, container: str, tmp_path: Path) -> None:
+    """The source is deleted, so the copy must be synced to disk."""
     pools[1].lxc("move", "c1", "--storage", "fast")
     assert _on_disk(pools[2], tmp_path / "pool") == "second"
     pools[1].lxc("move", "c1", "--target", "m3")
     assert _on_disk(pools[3], tmp_path / "member") == "second"
 
 
-def test_a_volume_that_has_moved_survives_a_power_cut(pools: Cluster, tmp_path: Path) -> None:
+def test_moved_volume_survives_power_loss(pools: Cluster, tmp_path: Path) -> None:
     volumes = "/1.0/storage-pools/{}/volumes/custom{}"
     pools[1].post(volumes.format("default", ""), {"name": "data"})
     (pools[1].directory / "storage-pools/default/custom/default_data/mark").write_text("kept")
@@ -158,10 +156,11 @@ def test_a_volume_that_has_moved_survives_a_power_cut(pools: Cluster, tmp_path: 
 
 
 def _on_disk(member: Daemon, directory: Path, path: str = "containers/c1/rootfs/root/mark") -> str:
-    """What a file says to who reads the disk of the pool `fast` without the kernel's help.
+    """Read a file from the loop file of the pool `fast` with `btrfs restore`, bypassing the mount.
 
-    The kernel writes on meanwhile (it clears up what was removed), so that a copy may be of no one moment: another one
-    is. What is in memory alone stays there for half a minute."""
+    The copy of the loop file may be torn by background writes, so it is retried. Unsynced data stays in memory for 30
+    seconds.
+    """
     directory.mkdir()
     mark = directory / path
     for _ in range(5):

@@ -1,4 +1,4 @@
-"""What was answered outlives a power cut (`scripts/every-line containers --power` tries every operation)."""
+"""Acknowledged operations survive a power loss. `scripts/every-line containers --power` tries them all."""
 
 from functools import partial
 
@@ -15,7 +15,7 @@ WORKS = ("create", "create empty", "copy", "rename", "restore", "delete", "resiz
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("driver", POOLS)
-def test_what_was_done_with_a_container_stays_done_when_the_power_fails_at_once(driver: str) -> None:
+def test_completed_operations_survive_immediate_power_loss(driver: str) -> None:
     report = every_line(partial(every_container.founded, WORKS, driver, Dark), tries=1)
     assert list(report.failed.values()) == []
     assert len(report.reached) == len(WORKS)

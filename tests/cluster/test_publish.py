@@ -1,4 +1,4 @@
-"""Images made of containers and snapshots, through real daemons (spec/images.md 3)."""
+"""Publishing containers and snapshots as images."""
 
 import hashlib
 import io
@@ -17,7 +17,7 @@ IMAGES = "/1.0/images"
 
 @pytest.fixture(scope="module")
 def container(server: Daemon, image: bytes) -> Iterator[str]:
-    """A stopped container with a snapshot `before`, whose file `/root/mark` says `first`, and `second` now."""
+    """A stopped container whose `/root/mark` contains `second`, and `first` in its snapshot `before`."""
     done = server.ask("POST", IMAGES, image)
     source = {"type": "image", "fingerprint": done["metadata"]["fingerprint"]}
     server.post("/1.0/containers", {"name": "c1", "source": source})
@@ -30,7 +30,7 @@ def container(server: Daemon, image: bytes) -> Iterator[str]:
 
 @pytest.fixture
 def published(server: Daemon, container: str) -> Iterator[Any]:
-    """Publishes `name` of a type, with fields, and returns the fingerprint; all that it made is gone afterwards."""
+    """A function that publishes an image and returns its fingerprint. The images are deleted afterwards."""
     made: list[str] = []
 
     def publish(kind: str, name: str, **fields: object) -> str:
@@ -45,19 +45,19 @@ def published(server: Daemon, container: str) -> Iterator[Any]:
 
 
 def export(server: Daemon, fingerprint: str) -> bytes:
-    """The file of an image."""
+    """Download an image."""
     return server.request("GET", f"{IMAGES}/{fingerprint}/export")[2]
 
 
 def mark(server: Daemon, fingerprint: str) -> str:
-    """What the mark in an image says."""
+    """Read the marker file in an image."""
     with tarfile.open(fileobj=io.BytesIO(export(server, fingerprint))) as archive:
         file = archive.extractfile("rootfs/root/mark")
         assert file is not None
         return file.read().decode()
 
 
-def test_a_container_and_its_snapshot_become_images(server: Daemon, container: str, published: Any) -> None:
+def test_container_and_snapshot_are_published(server: Daemon, container: str, published: Any) -> None:
     assert mark(server, published("container", container)) == "second"
     fingerprint = published("snapshot", f"{container}/before", properties={"os": "Then"}, public=True)
     assert mark(server, fingerprint) == "first"
@@ -67,7 +67,7 @@ def test_a_container_and_its_snapshot_become_images(server: Daemon, container: s
     assert hashlib.sha256(export(server, fingerprint)).hexdigest() == fingerprint
 
 
-def test_a_snapshot_of_a_running_container_is_published(server: Daemon, container: str, published: Any) -> None:
+def test_snapshot_of_running_container_is_published(server: Daemon, container: str, published: Any) -> None:
     server.put(f"/1.0/containers/{container}/state", {"action": "start"})
     with pytest.raises(ApiError, match="^Cannot export a running container as an image$"):
         published("container", container)
@@ -79,7 +79,7 @@ def test_a_snapshot_of_a_running_container_is_published(server: Daemon, containe
 
 
 @pytest.mark.extension("image_compression_algorithm")
-def test_the_compression_is_the_requests_or_the_servers(server: Daemon, container: str, published: Any) -> None:
+def test_compression_comes_from_request_or_server_config(server: Daemon, container: str, published: Any) -> None:
     heads = {"none": b"metadata.yaml", "xz": b"\xfd7zXZ", "bzip2": b"BZh", "gzip -9": b"\x1f\x8b", "zstd": b"\x28\xb5"}
     for algorithm, head in heads.items():
         fingerprint = published("container", container, compression_algorithm=algorithm)
@@ -95,7 +95,7 @@ def test_the_compression_is_the_requests_or_the_servers(server: Daemon, containe
         published("container", container, compression_algorithm="no-such")
 
 
-def test_what_cannot_be_published_is_refused_with_lxds_words(server: Daemon, container: str, published: Any) -> None:
+def test_invalid_publish_fails_with_lxd_error_message(server: Daemon, container: str, published: Any) -> None:
     for kind, name, words in [
         ("container", "", "No source provided"),
         ("snapshot", "", "No source provided"),
@@ -109,10 +109,10 @@ def test_what_cannot_be_published_is_refused_with_lxds_words(server: Daemon, con
         assert str(refusal.value) == words
 
 
-def test_metadata_that_would_take_for_ever_to_read_is_refused(server: Daemon, container: str, published: Any) -> None:
+def test_metadata_with_yaml_aliases_is_rejected(server: Daemon, container: str, published: Any) -> None:
     file = server.directory / "containers" / container / "metadata.yaml"
     before = file.read_bytes()
     file.write_bytes(before + b"\na: &a {x: y}\nb: *a\n")
-    with pytest.raises(ApiError, match="Could not parse metadata.yaml: aliases are not taken"):
+    with pytest.raises(ApiError, match="Could not parse metadata.yaml: YAML aliases are not supported"):
         published("container", container, properties={"os": "Mine"})
     file.write_bytes(before)

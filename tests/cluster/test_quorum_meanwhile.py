@@ -1,5 +1,4 @@
-"""Work of several transactions, between which the majority goes, or of which one is committed late: it is ended once
-the majority is back, by the same daemon."""
+"""Multi-transaction operations finish without a restart after a quorum loss or a late commit."""
 
 import signal
 import time
@@ -53,12 +52,12 @@ _REFUSED = {"config": {"user.refused": "yes"}}
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
-    """Three members whose syncs and transactions can be held up, and whose hosts refuse `user.refused`."""
+    """Three members whose syncs and transactions can be paused, and which fail to apply `user.refused`."""
     yield from three_running(_PROGRAM, directory, "q")
 
 
 class Scene:
-    """`member` leads at first, and does the work."""
+    """Injects quorum faults into operations on `member`, the initial leader."""
 
     def __init__(self, cluster: Cluster, fingerprint: str) -> None:
         self.member, self._others = leading(cluster)
@@ -69,7 +68,7 @@ class Scene:
         return f"{CONTAINERS}/{name}"
 
     def late(self, work: Callable[[], object]) -> None:
-        """The first transaction of some work is committed after its client was told that the outcome is unknown."""
+        """Make the first transaction of `work` commit only after its client got "outcome unknown"."""
         flags = [Path(f"{member.directory}.slow") for member in self._others]
         for flag in flags:
             flag.touch()
@@ -83,7 +82,7 @@ class Scene:
 
     @contextmanager
     def held(self, work: Callable[[], object], *requests: str) -> Iterator[None]:
-        """Some work has come to the last of these transactions during the block."""
+        """Start `work` and pause it before the last of the named transactions during the block."""
         flag = Path(f"{self.member.directory}.hold")
         flag.write_text("\n".join(requests))
         with ThreadPoolExecutor() as threads:
@@ -96,7 +95,7 @@ class Scene:
 
     @contextmanager
     def alone(self) -> Iterator[None]:
-        """The member knows during the block that there is no majority."""
+        """Suspend the other members during the block, which starts once the member knows it has no quorum."""
         for member in self._others:
             member.signal(signal.SIGSTOP)
         try:
@@ -108,7 +107,7 @@ class Scene:
         self._commit_all()
 
     def cut_off(self, work: Callable[[], object], *requests: str, meanwhile: Callable[[], object] = bool) -> None:
-        """The majority is missing when some work comes to the last of these transactions."""
+        """Run `work` so that it has no quorum at the last of the named transactions."""
         with self.held(work, *requests), self.alone():
             Path(f"{self.member.directory}.hold").unlink()
             time.sleep(1.5)
@@ -125,7 +124,7 @@ def scene(cluster: Cluster, cluster_fingerprint: str) -> Scene:
 
 
 def _changed_since_a_snapshot(scene: Scene, name: str) -> tuple[str, Callable[[], tuple[bool, bool]]]:
-    """A running container, and what tells whether its files and whether its configuration are the snapshot's."""
+    """Return a running container and a function that reports whether its files and config are restored."""
     member, path = scene.member, scene.create(name)
     member.post(f"{path}/snapshots", {"name": "before"})
     member.patch(path, {"config": {"user.since": "yes"}})
@@ -134,14 +133,14 @@ def _changed_since_a_snapshot(scene: Scene, name: str) -> tuple[str, Callable[[]
     return path, lambda: (not file.exists(), "user.since" not in member.get(path)["config"])
 
 
-def test_a_restore_is_completed(scene: Scene) -> None:
+def test_restore_completes_after_quorum_returns(scene: Scene) -> None:
     path, restored = _changed_since_a_snapshot(scene, "restored")
     scene.cut_off(partial(scene.member.put, path, {"restore": "before"}), "restore snapshot")
     assert restored() == (True, True)
     assert scene.member.get(f"{path}/state")["status"] == "Running"
 
 
-def test_no_restore_begins_without_a_majority(scene: Scene) -> None:
+def test_restore_does_not_start_without_quorum(scene: Scene) -> None:
     path, restored = _changed_since_a_snapshot(scene, "untouched")
     with scene.alone(), pytest.raises(ApiError, match="othing was changed"):
         scene.member.put(path, {"restore": "before"})
@@ -149,7 +148,7 @@ def test_no_restore_begins_without_a_majority(scene: Scene) -> None:
     assert scene.member.get(f"{path}/state")["status"] == "Running"
 
 
-def test_a_refused_update_is_taken_back_and_its_container_can_be_ended_before(scene: Scene) -> None:
+def test_pending_update_rollback_does_not_block_forced_stop(scene: Scene) -> None:
     member, path = scene.member, scene.create("refused")
     member.put(f"{path}/state", {"action": "start"})
     init = Path(f"/proc/{member.get(f'{path}/state')['pid']}")
@@ -158,21 +157,21 @@ def test_a_refused_update_is_taken_back_and_its_container_can_be_ended_before(sc
         member.request("PUT", f"{path}/state", {"action": "stop", "force": True})
         within(10, "it has ended", lambda: not init.exists())
 
-    scene.cut_off(partial(member.patch, path, _REFUSED), "take back", meanwhile=end)
+    scene.cut_off(partial(member.patch, path, _REFUSED), "roll back", meanwhile=end)
     assert "user.refused" not in member.get(path)["config"]
 
 
-def test_a_refused_update_that_is_committed_late_is_taken_back(scene: Scene) -> None:
+def test_failed_update_with_late_commit_is_rolled_back(scene: Scene) -> None:
     path = scene.create("doubted")
     scene.late(partial(scene.member.patch, path, _REFUSED))
     within(10, "it is taken back", lambda: "user.refused" not in scene.member.get(path)["config"])
 
 
-def test_a_container_keeps_a_root_disk_when_the_profile_to_go_back_to_was_deleted(scene: Scene) -> None:
+def test_rollback_to_deleted_profile_keeps_root_disk(scene: Scene) -> None:
     member = scene.member
     member.post("/1.0/profiles", {"name": "former", "devices": {"root": PROFILE["devices"]["root"]}})
     path = scene.create("bereft", profiles=["former"])
-    with scene.held(partial(member.patch, path, _REFUSED | {"profiles": ["default"]}), "take back"):
+    with scene.held(partial(member.patch, path, _REFUSED | {"profiles": ["default"]}), "roll back"):
         member.delete("/1.0/profiles/former")
     found = member.get(path)
     assert (found["profiles"], found["expanded_devices"]) == ([], {"root": PROFILE["devices"]["root"]})
@@ -180,7 +179,7 @@ def test_a_container_keeps_a_root_disk_when_the_profile_to_go_back_to_was_delete
 
 
 def _kind(scene: Scene, kind: str, name: str) -> tuple[str, dict[str, Any]]:
-    """Where an object of a kind is made on the member, and with which body."""
+    """Return the URL and the body that create an object of the given kind."""
     if kind == "volume":
         return VOLUMES, {"name": name}
     if kind == "container":
@@ -193,20 +192,20 @@ def _names(scene: Scene, url: str) -> list[str]:
 
 
 _KINDS = {"container": "create container", "volume": "create volume", "snapshot": "snapshot", "backup": "create backup"}
-"""How the transactions of a creation are called."""
+"""The description of each kind's create transactions."""
 
 
 @pytest.mark.parametrize("kind", _KINDS)
-def test_what_is_reserved_late_is_made(scene: Scene, kind: str) -> None:
+def test_create_with_late_reservation_completes(scene: Scene, kind: str) -> None:
     url, body = _kind(scene, kind, "reserved")
     scene.late(partial(scene.member.post, f"{url}?target={scene.member.name}", body))
     within(10, "it is made", lambda: "reserved" in _names(scene, url))
-    if kind == "container":  # One that is being made is listed, too.
+    if kind == "container":  # A container is listed while it is still being created.
         within(10, "it is whole", lambda: scene.member.patch(f"{url}/reserved", {"description": "whole"}) or True)
 
 
 @pytest.mark.parametrize("kind", _KINDS)
-def test_what_cannot_be_confirmed_frees_its_name(scene: Scene, kind: str) -> None:
+def test_unconfirmed_create_releases_name(scene: Scene, kind: str) -> None:
     url, body = _kind(scene, kind, "unconfirmed")
     create = partial(scene.member.post, f"{url}?target={scene.member.name}", body)
     scene.cut_off(create, _KINDS[kind], _KINDS[kind])
@@ -215,7 +214,7 @@ def test_what_cannot_be_confirmed_frees_its_name(scene: Scene, kind: str) -> Non
 
 @pytest.mark.parametrize("kind", _KINDS)
 @pytest.mark.parametrize("fault", ["late", "cut-off"])
-def test_what_is_deleted_frees_its_name(scene: Scene, kind: str, fault: str) -> None:
+def test_delete_releases_name_despite_quorum_fault(scene: Scene, kind: str, fault: str) -> None:
     url, body = _kind(scene, kind, fault)
     create = partial(scene.member.post, f"{url}?target={scene.member.name}", body)
     create()
@@ -223,22 +222,22 @@ def test_what_is_deleted_frees_its_name(scene: Scene, kind: str, fault: str) -> 
     if fault == "late":
         scene.late(delete)
     else:
-        scene.cut_off(delete, f"forget {kind}")
+        scene.cut_off(delete, f"delete record of {kind}")
     within(15, "its name is free", lambda: create() or True)
 
 
-def test_no_volume_is_reserved_where_unknown_data_lie(scene: Scene) -> None:
-    """A daemon that finds it pending would remove them."""
+def test_volume_is_not_reserved_over_orphaned_data(scene: Scene) -> None:
+    """A restarted daemon would delete the data of a pending volume."""
     member = scene.member
     (folder := member.mounted / "storage-pools/default/custom/default_unknown").mkdir(parents=True)
     before = member.get("/internal/cluster/digest")["index"]
-    with pytest.raises(ApiError, match="exists already; it is not taken over"):
+    with pytest.raises(ApiError, match="exists already but has no database record"):
         member.post(VOLUMES, {"name": "unknown"})
     assert member.get("/internal/cluster/digest")["index"] == before
     folder.rmdir()
 
 
-def test_what_a_pool_stood_on_goes_when_its_deletion_is_committed_late(scene: Scene) -> None:
+def test_pool_backing_store_is_removed_after_late_delete_commit(scene: Scene) -> None:
     member = scene.member
     member.post("/1.0/storage-pools", POOL | {"name": "late"})
     headers = {"X-LXD-Node-Transaction": member.get("/internal/transaction")}
@@ -248,10 +247,10 @@ def test_what_a_pool_stood_on_goes_when_its_deletion_is_committed_late(scene: Sc
     delete()
 
 
-def test_a_container_whose_documents_go_in_pieces_is_forgotten_after_all(scene: Scene) -> None:
-    """Only the piece that had found no quorum followed."""
+def test_batched_record_deletion_completes_after_quorum_loss(scene: Scene) -> None:
+    """Regression: all remaining batches must be retried, not only the one that failed."""
     member, path = scene.member, scene.create("many", source={"type": "none"})
     for number in range(201):
         member.post(f"{path}/snapshots", {"name": str(number)})
-    scene.cut_off(lambda: member.delete(path), "forget container many")
+    scene.cut_off(lambda: member.delete(path), "delete record of container many")
     within(10, "its name is free", lambda: scene.create("many", source={"type": "none"}))

@@ -1,4 +1,4 @@
-"""Three real processes under load: each is killed in turn, then all at once; nothing acknowledged is lost."""
+"""Three Raft processes under load are killed in turn and then together, and lose no acknowledged write."""
 
 import random
 import signal
@@ -47,7 +47,7 @@ class Cluster:
         process.wait()
 
     async def ask(self, number: int, line: str) -> str | None:
-        """One line to a member and its answer; None when it is not there or goes away."""
+        """Send a line to a member and return its response, or None if the connection fails."""
         with suppress(OSError, trio.BrokenResourceError):
             stream = await trio.open_unix_socket(str(self.folder / f"client-{number}"))
             async with stream:
@@ -62,7 +62,7 @@ class Cluster:
         return None
 
     async def state(self, number: int) -> list[str]:
-        """The digest and all names at a member, once it has asked the others."""
+        """Return a member's digest and all names, from a linearizable read."""
         while True:
             answer = await self.ask(number, "state")
             if answer is not None and answer.startswith("state"):
@@ -70,7 +70,7 @@ class Cluster:
             await trio.sleep(0.05)
 
     async def same_states(self, seconds: float) -> list[list[str]]:
-        """Within `seconds` all members show the same digest; the last writes may be under way still."""
+        """Wait up to `seconds` for all members to have the same digest, and return their states."""
         with trio.fail_after(seconds):
             while True:
                 states = [await self.state(number) for number in MEMBERS]
@@ -78,7 +78,7 @@ class Cluster:
                     return states
 
     async def write(self, writer: int) -> None:
-        """Write name after name through random members, for ever."""
+        """Write new names through random members forever."""
         count = 0
         while True:
             name = f"w{writer}-{count}"
@@ -91,7 +91,7 @@ class Cluster:
                 await trio.sleep(0.02)
 
     async def acknowledges(self, seconds: float) -> None:
-        """Within `seconds` a write that began now or later is acknowledged."""
+        """Wait up to `seconds` for another write to be acknowledged."""
         asked_at = trio.current_time()
         with trio.fail_after(seconds):
             while self.answered_at <= asked_at:  # noqa: ASYNC110 - writers answer when they can
@@ -107,7 +107,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
         cluster.kill(number)
 
 
-async def test_nothing_acknowledged_is_lost(cluster: Cluster) -> None:
+async def test_no_acknowledged_write_is_lost(cluster: Cluster) -> None:
     async with trio.open_nursery() as nursery:
         for writer in range(8):
             nursery.start_soon(cluster.write, writer)

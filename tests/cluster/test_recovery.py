@@ -1,4 +1,4 @@
-"""When the majority is gone for good: the best survivor goes on, others are refused; backups and restores."""
+"""Recovery from a permanent loss of quorum, and database backup and restore."""
 
 import fcntl
 import json
@@ -25,7 +25,7 @@ ROOT_ALONE = {"name": "default", "devices": {"root": PROFILE["devices"]["root"]}
 
 @pytest.fixture
 def five(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """Five members, three of which vote."""
+    """Five members, three of them voters."""
     made = Cluster(directory / tmp_path.name[-8:], 5, f"lxdr{os.getpid() % 1000}", "10.98.0")
     try:
         yield made.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE])
@@ -37,7 +37,7 @@ def profiles(member: Daemon) -> set[str]:
     return {url.rsplit("/", 1)[1] for url in member.get("/1.0/profiles")}
 
 
-def test_the_best_survivor_goes_on_and_the_old_ones_are_refused(five: Cluster) -> None:
+def test_most_recent_survivor_recovers_and_old_members_are_excluded(five: Cluster) -> None:
     within(
         15, "three vote", lambda: sum(one["database"] for one in five[1].get("/1.0/cluster/members?recursion=1")) == 3
     )
@@ -55,7 +55,7 @@ def test_the_best_survivor_goes_on_and_the_old_ones_are_refused(five: Cluster) -
 
     refused = stale.command("cluster", "recover", "--yes", check=False)
     assert refused.returncode == 2
-    assert f"{best.name} ({best.address}) holds more than this member" in refused.stderr.decode()
+    assert f"{best.name} ({best.address}) has a newer Raft log than this member" in refused.stderr.decode()
 
     started = time.monotonic()
     said = best.command("cluster", "recover", "--yes").stdout.decode()
@@ -69,17 +69,17 @@ def test_the_best_survivor_goes_on_and_the_old_ones_are_refused(five: Cluster) -
     voters[0].start().wait_ready_without_quorum()
     time.sleep(3)
     assert best.get("/internal/cluster/status")["store"]["term"] == term
-    with pytest.raises(ApiError, match="goes on without this server"):
+    with pytest.raises(ApiError, match="no longer includes this server"):
         voters[0].post("/1.0/profiles", {"name": "ghost"})
     assert "ghost" not in profiles(best)
-    with pytest.raises(ApiError, match="goes on without this server"):
+    with pytest.raises(ApiError, match="no longer includes this server"):
         voters[0].post("/1.0/containers", {"name": "ghost", "source": {"type": "none"}})
     refused = voters[0].command("cluster", "recover", "--yes", check=False)
-    assert f"{best.name} answers, and this server is no member of its cluster any more" in refused.stderr.decode()
+    assert f"{best.name} responds, and this server is no longer a member of its cluster" in refused.stderr.decode()
 
 
-def test_the_only_voter_of_before_takes_no_writes_when_it_comes_back(directory: Path, tmp_path: Path) -> None:
-    """It needs nobody else for a majority."""
+def test_former_sole_voter_rejects_writes_after_recovery(directory: Path, tmp_path: Path) -> None:
+    """It would have quorum on its own."""
     made = Cluster(directory / tmp_path.name[-8:], 2, f"lxdt{os.getpid() % 1000}", "10.96.0")
     try:
         old, survivor = made.start().form(storage_pools=[POOL], profiles=[ROOT_ALONE]).members
@@ -106,8 +106,8 @@ def test_the_only_voter_of_before_takes_no_writes_when_it_comes_back(directory: 
         made.stop()
 
 
-def test_what_a_lost_member_was_moving_here_is_kept(directory: Path, tmp_path: Path) -> None:
-    """Somebody empties a server that is about to die, and it does: the copy is the only one."""
+def test_data_of_unfinished_move_from_lost_member_is_kept(directory: Path, tmp_path: Path) -> None:
+    """A failing server dies while it is being evacuated, so the received copy is the only one."""
     made = Cluster(directory / tmp_path.name[-8:], 2, f"lxdm{os.getpid() % 1000}", "10.96.1")
     source = "node/containers/moves/receiving.py"
     lines = (SOURCES / source).read_text().splitlines()
@@ -125,21 +125,21 @@ def test_what_a_lost_member_was_moving_here_is_kept(directory: Path, tmp_path: P
         survivor.start().wait_ready_without_quorum()
         within(10, "a majority is missing", lambda: survivor.get("/internal/cluster/status")["missing"])
         survivor.command("cluster", "recover", "--yes")
-        time.sleep(5)  # In which it looks twice how the move has ended.
+        time.sleep(5)  # Long enough for two checks of the move's outcome.
         assert b"precious" in survivor.command("adopt", "--yes").stdout
         assert survivor.get("/1.0/containers") == ["/1.0/containers/precious"]
     finally:
         made.stop()
 
 
-def test_recovering_a_cluster_with_a_majority_is_refused(five: Cluster) -> None:
+def test_recovery_is_rejected_with_quorum(five: Cluster) -> None:
     refused = five[2].command("cluster", "recover", "--yes", check=False)
     assert refused.returncode == 1
-    assert "The cluster has a majority and m1 leads: nothing to recover" in refused.stderr.decode()
+    assert "The cluster has a majority and m1 is the leader: nothing to recover" in refused.stderr.decode()
 
 
 def _halted(five: Cluster) -> tuple[Daemon, Daemon]:
-    """Takes the majority from a cluster: its leader is dead, another voter stopped, and the third one there."""
+    """Kill the leader and suspend another voter. Returns the suspended and the remaining voter."""
     shown = within(15, "three vote", lambda: _with_three_voters(five))
     leader, stopped, asked = [member for member, one in zip(five.members, shown, strict=True) if one["database"]]
     leader.kill()
@@ -148,8 +148,8 @@ def _halted(five: Cluster) -> tuple[Daemon, Daemon]:
     return stopped, asked
 
 
-def test_a_majority_that_comes_back_meanwhile_is_heard(five: Cluster) -> None:
-    """Between two leaders a cluster looks as if it were lost: a new epoch would be a second one beside it."""
+def test_recovery_aborts_when_quorum_returns(five: Cluster) -> None:
+    """During an election the cluster looks lost, and a new epoch would cause a split brain."""
     stopped, asked = _halted(five)
     with ThreadPoolExecutor() as pool:
         recovery = pool.submit(asked.command, "cluster", "recover", "--yes", check=False)
@@ -162,8 +162,8 @@ def test_a_majority_that_comes_back_meanwhile_is_heard(five: Cluster) -> None:
     assert "together" in profiles(stopped)
 
 
-def test_of_two_survivors_at_most_one_goes_on(five: Cluster) -> None:
-    """They hold the same, and two people are in a hurry."""
+def test_at_most_one_concurrent_recovery_succeeds(five: Cluster) -> None:
+    """Both survivors have the same log."""
     shown = within(15, "three vote", lambda: _with_three_voters(five))
     survivors = []
     for member, one in zip(five.members, shown, strict=True):
@@ -182,7 +182,7 @@ def test_of_two_survivors_at_most_one_goes_on(five: Cluster) -> None:
 
 @pytest.fixture
 def readers(five: Cluster) -> Iterator[Callable[[Daemon], AbstractContextManager[Callable[[], bool]]]]:
-    """Whoever reads the history of a member from now on waits until the context ends; gives whether somebody does."""
+    """A context manager that blocks readers of a member's history and yields whether one is waiting."""
     waiting: list[int] = []
     before = signal.signal(signal.SIGIO, lambda number, frame: waiting.append(number))
 
@@ -199,10 +199,10 @@ def readers(five: Cluster) -> Iterator[Callable[[Daemon], AbstractContextManager
     signal.signal(signal.SIGIO, before)
 
 
-def test_what_a_majority_commits_while_the_store_is_read_is_not_lost(
+def test_commit_during_recovery_rewrite_is_not_lost(
     five: Cluster, readers: Callable[[Daemon], AbstractContextManager[Callable[[], bool]]]
 ) -> None:
-    """A large store takes seconds to read and to write anew, after the others were asked for the last time."""
+    """Rewriting a large database takes seconds after the last check of the other members."""
     stopped, asked = _halted(five)
     with ThreadPoolExecutor() as pool:
         with readers(asked) as somebody_waits:
@@ -216,8 +216,8 @@ def test_what_a_majority_commits_while_the_store_is_read_is_not_lost(
     stopped.post("/1.0/profiles", {"name": "later"})
 
 
-def test_a_survivor_that_does_not_know_a_newer_one_is_not_in_its_way(directory: Path, tmp_path: Path) -> None:
-    """It was away when that one joined, and so holds less."""
+def test_survivor_unaware_of_newer_member_does_not_block_recovery(directory: Path, tmp_path: Path) -> None:
+    """It was offline when the newer member joined, so its log is shorter."""
     made = Cluster(directory / tmp_path.name[-8:], 4, f"lxdn{os.getpid() % 1000}", "10.97.0")
     members, newer = made.members, made.members[3]
     try:
@@ -246,7 +246,7 @@ def _with_three_voters(cluster: Cluster) -> list[dict[str, Any]] | None:
 
 @pytest.fixture
 def alone(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
-    """One server with a pool, a bridge and the default profile."""
+    """A standalone server with a pool, a bridge and the default profile."""
     made = Cluster(directory / tmp_path.name[-8:], 1, f"lxdb{os.getpid() % 1000}", "10.99.0")
     try:
         member = made.start()[1]
@@ -258,7 +258,7 @@ def alone(directory: Path, tmp_path: Path) -> Iterator[Daemon]:
         made.stop()
 
 
-def test_a_backup_is_restored_and_what_came_after_it_keeps_its_data(alone: Daemon, tmp_path: Path) -> None:
+def test_restore_keeps_data_created_after_backup(alone: Daemon, tmp_path: Path) -> None:
     file = tmp_path / "documents"
     alone.post("/1.0/containers", {"name": "old", "source": {"type": "none"}})
     alone.command("cluster", "backup", str(file))
@@ -280,8 +280,8 @@ def test_a_backup_is_restored_and_what_came_after_it_keeps_its_data(alone: Daemo
     assert profiles(alone) == {"default", "later"}
 
 
-def test_backups_that_are_restored_at_once_follow_each_other(alone: Daemon) -> None:
-    """Each writes a store beside the one that is in use, at the same place."""
+def test_concurrent_restores_are_serialized(alone: Daemon) -> None:
+    """All restores stage their new database at the same path."""
     _status, _headers, backup = alone.request("GET", "/internal/cluster/backup")
     answers: list[int] = []
     clients = [
@@ -299,7 +299,7 @@ def test_backups_that_are_restored_at_once_follow_each_other(alone: Daemon) -> N
     assert profiles(alone) == {"default", "later"}
 
 
-def test_what_is_no_backup_is_refused_and_changes_nothing(alone: Daemon, tmp_path: Path) -> None:
+def test_invalid_backup_is_rejected_and_changes_nothing(alone: Daemon, tmp_path: Path) -> None:
     file = tmp_path / "documents"
     alone.command("cluster", "backup", str(file))
     whole = file.read_bytes()
@@ -308,12 +308,12 @@ def test_what_is_no_backup_is_refused_and_changes_nothing(alone: Daemon, tmp_pat
         refused = alone.command("cluster", "restore", "--yes", str(file), check=False)
         assert refused.returncode == 1
         assert "Traceback" not in refused.stderr.decode()
-        assert "is damaged" in refused.stderr.decode() or "no backup" in refused.stderr.decode()
+        assert "is damaged" in refused.stderr.decode() or "not a valid database backup" in refused.stderr.decode()
     assert alone.get("/1.0/cluster")["enabled"] is False
     assert profiles(alone) == {"default"}
 
 
-def test_the_store_is_verified_and_dumped_where_it_lies(alone: Daemon, tmp_path: Path) -> None:
+def test_store_verify_and_dump_read_files_directly(alone: Daemon, tmp_path: Path) -> None:
     file = tmp_path / "documents"
     alone.command("cluster", "backup", str(file))
     for argv in ([], [str(file)]):

@@ -1,9 +1,7 @@
-"""Every refusal that the specification words for containers and what belongs to them, row by row: status and text.
+"""Status codes and messages of the errors of the container endpoints, as tables.
 
-The rows of one server and of a few containers in all their states. Rows of the specification that are not here: those
-of a runtime before LXC 3.0, of servers without CRIU (`test_migration.py`), a name that 100 draws do not find
-(`test_container_rules.py`), an instance type of two clouds (there is none), a monitor that hangs (none is asked), a
-stop that times out and one that is waited for (`test_containers_lifecycle.py`), zfs, ceph and AppArmor."""
+Errors that need special conditions, such as a missing CRIU or a stop that times out, are tested with their features.
+"""
 
 from typing import Any
 
@@ -25,8 +23,10 @@ HOSTNAME = "Container name isn't a valid hostname."
 
 @pytest.fixture(scope="module")
 def names(server: Daemon, image: bytes) -> dict[str, str]:
-    """Containers `off` (stopped, with snapshots and a backup), `run`, `ice` (frozen), `bare` (of no image) and `safe`
-    (protected); another pool, and profiles with root disks."""
+    """Containers `off` (with snapshots and a backup), `run`, `ice` (frozen), `bare` (empty), `safe` (protected).
+
+    Also creates a second pool and profiles with root disks.
+    """
     fingerprint = server.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
     server.post("/1.0/storage-pools", {"name": "other", "driver": "dir"})
     server.post("/1.0/profiles", {"name": "rootless"})
@@ -47,7 +47,7 @@ def names(server: Daemon, image: bytes) -> dict[str, str]:
 
 
 def create(code: int, words: str, **body: object) -> Row:
-    """A row of POST /1.0/containers."""
+    """Build an error case for POST /1.0/containers."""
     return Row("POST", C, {"name": "x", "source": NONE} | body, code, words)
 
 
@@ -56,7 +56,7 @@ def image(code: int, words: str, **source: object) -> Row:
 
 
 def migration(code: int, words: str, name: str = "x", **more: Any) -> Row:
-    """A row of a container that comes from another server; `more` are fields of the source, or of the body."""
+    """Build an error case for an incoming migration. `more` has fields of the source or of the body."""
     body = {field: more.pop(field) for field in ("architecture", "config", "profiles") if field in more}
     return create(code, words, **{"name": name, "architecture": "x86_64"} | body, source={"type": "migration"} | more)
 
@@ -123,12 +123,12 @@ def migration(code: int, words: str, name: str = "x", **more: Any) -> Row:
     ),
     Row("POST", C, b"no tarball", 400, "...", OCTETS),
 )
-def test_creation(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_create_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)
 
 
 def update(words: str, name: str = "bare", **body: object) -> list[Row]:
-    """Rows of PUT, which fails later, and of PATCH, which fails at once."""
+    """Build error cases for PUT, which fails asynchronously, and PATCH, which fails synchronously."""
     body = {"devices": {"root": ROOT}, "profiles": ["default"]} | body
     return [Row("PUT", f"{C}/{name}", body, OP, words), Row("PATCH", f"{C}/{name}", body, 500, words)]
 
@@ -178,7 +178,7 @@ RELY = "Update will cause the container to rely on a profile's root disk device 
     Row("POST", f"{C}/off?target=nobody", {"name": "off", "migration": True}, 500, "No cluster member called 'nobody'"),
     *(Row(method, C, {}, 501, "not implemented") for method in ("PUT", "PATCH", "DELETE")),
 )
-def test_changes(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_update_rename_and_delete_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)
 
 
@@ -204,7 +204,7 @@ def state(name: str, code: int, words: str, action: str, **more: object) -> Row:
     state("off", OP, "The container is already running", "unfreeze"),
     state("run", OP, "The container is already running", "unfreeze"),
 )
-def test_states(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_state_change_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)
 
 
@@ -242,7 +242,7 @@ S, B = f"{C}/off/snapshots", f"{C}/off/backups"
     *(Row("POST", f"{B}/b0", {"name": name}, 400, f"Invalid backup name: {name!r}") for name in ("", "..")),
     Row("POST", f"{B}/b0", {"name": "b0"}, OP, "backup 'off/b0' already exists"),
 )
-def test_snapshots_and_backups(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_snapshot_and_backup_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)
 
 
@@ -257,7 +257,7 @@ def test_snapshots_and_backups(server: Daemon, names: dict[str, str], row: Row) 
             f"{C}/run/exec",
             {"command": ["true"]} | more,
             400,
-            "A command, its directory and its environment hold no zero bytes",
+            "The command, working directory and environment must not contain NUL bytes",
         )
         for more in ({"command": ["a\0b"]}, {"environment": {"A": "\0"}}, {"environment": {"\0": "A"}})
     ),
@@ -278,7 +278,7 @@ def test_snapshots_and_backups(server: Daemon, names: dict[str, str], row: Row) 
     ),
     *(Row(method, f"{C}/run/logs/exec_none", None, 500, "...") for method in ("GET", "DELETE")),
 )
-def test_commands_consoles_and_logs(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_exec_console_and_log_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)
 
 
@@ -325,7 +325,7 @@ def post(name: str, path: str, code: int, words: str, body: bytes = b"", **heade
         )
     ),
 )
-def test_files(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_file_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)
 
 
@@ -351,5 +351,5 @@ T = f"{M}/templates"
     *(Row(method, f"{T}?path=nobody", None, 404, "Path 'nobody' not found") for method in ("GET", "DELETE")),
     Row("POST", f"{T}?path=hostname.tpl", b"x", 400, "Template already exists"),
 )
-def test_metadata_and_templates(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_metadata_and_template_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)

@@ -1,9 +1,7 @@
-"""Every refusal that the specification words for images, aliases, profiles and operations, row by row: status and text.
+"""Status codes and messages of the errors of the image, alias, profile and operation endpoints.
 
-Rows of the specification that are not here: what an image server says (`test_image_servers.py`,
-`test_image_downloads.py`), what a guest is told (`test_images.py`, `test_certificates.py`), a prefix of several images
-(`test_image_rules.py`), formats that no tool here unpacks, operations that have ended
-(`tests/unit/test_operations.py`)."""
+Errors that involve image servers or untrusted clients are tested with their features.
+"""
 
 import io
 import tarfile
@@ -29,7 +27,7 @@ UPGRADE = {
 
 
 def tarball(metadata: bytes | None) -> bytes:
-    """An image with a metadata.yaml, or without one."""
+    """Build an image tarball with the given metadata.yaml, or without one."""
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as tar:
         if metadata is not None:
@@ -42,8 +40,7 @@ def tarball(metadata: bytes | None) -> bytes:
 
 @pytest.fixture(scope="module")
 def names(server: Daemon, image: bytes) -> dict[str, str]:
-    """An image with the aliases `a` and `b`; containers of it: `off` with a snapshot, which was published, and `run`
-    with a command that sleeps and one that waits to be connected; profiles `used` and `free`."""
+    """Create the images, aliases, containers, profiles and operations that the error cases refer to."""
     fingerprint = server.ask("POST", I, image)["metadata"]["fingerprint"]
     for alias in ("a", "b"):
         server.post(A, {"name": alias, "target": fingerprint})
@@ -63,12 +60,12 @@ def names(server: Daemon, image: bytes) -> dict[str, str]:
 
 
 def source(code: int, words: str, **fields: Any) -> Row:
-    """A row of an image that is to be made of something."""
+    """Build an error case for creating an image from a source."""
     return Row("POST", I, {"source": fields}, code, words)
 
 
 def upload(words: str, content: bytes, **headers: str) -> Row:
-    """A row of an image that is sent."""
+    """Build an error case for an image upload."""
     return Row("POST", I, content, OP, words, {name.replace("_", "-"): value for name, value in headers.items()})
 
 
@@ -88,7 +85,7 @@ GOOD = tarball(b"architecture: x86_64\ncreation_date: 1\n")
     ),
     *(Row(method, f"{I}/@image", b"{", 400, "...") for method in ("PUT", "PATCH")),
     Row("POST", f"{I}/@image", {}, 501, "not implemented"),
-    Row("POST", f"{I}/@image/refresh", {}, OP, "Image source not found: '...' came from no server"),
+    Row("POST", f"{I}/@image/refresh", {}, OP, "Image source not found: '...' has no update source"),
     Row("POST", I, b"{", 400, "...", {"Content-Type": "application/json"}),
     Row("POST", I, {}, 500, "Invalid images JSON"),
     source(500, "Invalid images JSON", type="dance"),
@@ -128,11 +125,11 @@ GOOD = tarball(b"architecture: x86_64\ncreation_date: 1\n")
         Content_Type="multipart/form-data; boundary=x",
     ),
 )
-def test_images(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_image_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)
 
 
-def test_an_image_comes_once(server: Daemon, names: dict[str, str], image: bytes) -> None:
+def test_duplicate_image_error(server: Daemon, names: dict[str, str], image: bytes) -> None:
     upload("Image with same fingerprint already exists", image).check(server, names)
 
 
@@ -154,7 +151,7 @@ def test_an_image_comes_once(server: Daemon, names: dict[str, str], image: bytes
     Row("PATCH", f"{A}/a", {"target": 5}, 400, "..."),
     Row("POST", f"{A}/a", {"name": "b"}, 409, "Alias 'b' already in use"),
 )
-def test_aliases(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_alias_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)
 
 
@@ -167,7 +164,7 @@ def test_aliases(server: Daemon, names: dict[str, str], row: Row) -> None:
     Row("POST", P, {"name": "x", "devices": {"d": {}}}, 400, "Missing device type for device 'd'"),
     Row("POST", P, {"name": "x", "config": []}, 400, "..."),
     *(Row(method, f"{P}/nobody", None, 404, "Profile 'nobody' not found") for method in ("GET", "DELETE")),
-    # LXD 3.3 has 500 for these two, and 201 for the third: later ones, and clients, want 404.
+    # LXD 3.3 returns 500 for these two and 201 for the third. Later versions and clients expect 404.
     *(
         Row(method, f"{P}/nobody", {}, 404, "Failed to retrieve profile='nobody': not found")
         for method in ("PUT", "PATCH")
@@ -195,7 +192,7 @@ def test_aliases(server: Daemon, names: dict[str, str], row: Row) -> None:
     Row("DELETE", f"{P}/default", None, 403, "The 'default' profile cannot be deleted"),
     Row("DELETE", f"{P}/used", None, 400, "Profile is currently in use"),
 )
-def test_profiles(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_profile_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)
 
 
@@ -212,5 +209,5 @@ def test_profiles(server: Daemon, names: dict[str, str], row: Row) -> None:
     Row("GET", f"{O}/nobody/websocket", None, 400, "missing secret", UPGRADE),
     Row("GET", f"{O}/nobody/websocket?secret=x", None, 404, "not found", UPGRADE),
 )
-def test_operations(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_operation_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)

@@ -1,10 +1,7 @@
-"""A wrong value for every key of containers and of their devices, row by row, and how it is refused.
+"""Error messages for invalid container and device configuration, as tables.
 
-What a client is told at once, by PATCH of a stopped container; what a start finds out, in its operation. Rows of the
-specification that are not here: those of hardware (`test_containers_cards.py` has SR-IOV and InfiniBand, a PCI address
-together with other keys needs a card), `... isn't supported on this architecture`, devices of nested
-servers, a profile that AppArmor refuses (not in this kernel), network priorities (needs net_prio), nvidia.runtime
-(`test_containers_nvidia.py`). `Missing source` with a device of the host is refused earlier, when it is set."""
+Errors that need special hardware or kernel features are tested with those features.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -75,13 +72,13 @@ NO_IDMAP = {
 
 @pytest.fixture(scope="module")
 def names(server: Daemon) -> dict[str, str]:
-    """A stopped container `off`."""
+    """The stopped container `off`."""
     server.post(C, {"name": "off", "source": {"type": "none"}})
     return {}
 
 
 def key(words: str, **config: str) -> Row:
-    """A row of PATCH with config; `__` stands for a dot."""
+    """Build an error case for a PATCH of configuration keys, in which `__` stands for a dot."""
     return Row("PATCH", OFF, {"config": {name.replace("__", "."): value for name, value in config.items()}}, 500, words)
 
 
@@ -171,13 +168,13 @@ def key(words: str, **config: str) -> Row:
     ),
     Row("PATCH", "/1.0/profiles/default", {"config": {"limits.memory": "lots"}}, 500, "Invalid value: lots"),
 )
-def test_keys_of_containers(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_config_key_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)
 
 
 @pytest.fixture(scope="module")
 def strict(directory: Path) -> Iterator[Daemon]:
-    """A server of unprivileged containers only, without a pool."""
+    """A server with LXD_UNPRIVILEGED_ONLY set and no pool."""
     made = Cluster(directory / "u", 1, f"{PREFIX}u", "10.97.0")
     made[1].extra = {"LXD_UNPRIVILEGED_ONLY": "true"}
     try:
@@ -186,7 +183,7 @@ def strict(directory: Path) -> Iterator[Daemon]:
         made.stop()
 
 
-def test_a_server_of_unprivileged_containers_only(strict: Daemon) -> None:
+def test_unprivileged_only_server_rejects_privileged_config(strict: Daemon) -> None:
     empty = {"name": "off", "source": {"type": "none"}}
     Row("POST", C, empty, 400, "No storage pool found. Please create a new storage pool.").check(strict, {})
     strict.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
@@ -208,7 +205,7 @@ def test_a_server_of_unprivileged_containers_only(strict: Daemon) -> None:
 
 
 def device(words: str, kind: str, **keys: str) -> Row:
-    """A row of PATCH with a device `d`."""
+    """Build an error case for a PATCH that adds the device `d`."""
     entry = {"type": kind} | {name.replace("__", "."): value for name, value in keys.items()}
     return Row("PATCH", OFF, {"devices": {"d": entry}}, 500, words)
 
@@ -319,7 +316,7 @@ GONE = "The device path doesn't exist on the host and major/minor wasn't specifi
     *(proxy("Invalid value for a boolean: maybe", **{name: "maybe"}) for name in ("nat", "proxy_protocol")),
     proxy('Invalid binding side given. Must be "host" or "container".', bind="sideways"),
 )
-def test_devices(server: Daemon, names: dict[str, str], row: Row) -> None:
+def test_device_errors(server: Daemon, names: dict[str, str], row: Row) -> None:
     row.check(server, names)
 
 
@@ -344,7 +341,7 @@ def test_devices(server: Daemon, names: dict[str, str], row: Row) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_starts(server: Daemon, config: dict[str, str], device: dict[str, str], words: str) -> None:
+def test_errors_detected_at_start(server: Daemon, config: dict[str, str], device: dict[str, str], words: str) -> None:
     server.post(C, {"name": "start", "source": {"type": "none"}, "config": config, "devices": {"d": device}})
     try:
         Row("PUT", f"{C}/start/state", {"action": "start"}, OP, words).check(server, {})

@@ -1,4 +1,4 @@
-"""A member leaves while clients go on."""
+"""Removing members: crashes, data retention, cleanup and attacks by removed members."""
 
 import json
 import re
@@ -62,7 +62,7 @@ cli.main()
 
 @pytest.fixture
 def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """Members with a pool and no network, of which the third has no containers."""
+    """Three voters with a pool and no network."""
     made = Cluster(directory / tmp_path.name[-8:], 3, PREFIX + "l", "10.92.8")
     try:
         made.start().form(
@@ -75,8 +75,8 @@ def three(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
         made.stop()
 
 
-def test_who_removes_another_may_die(three: Cluster) -> None:
-    """The one that was leaving would never vote again, and the next that fell would take the cluster with it."""
+def test_removal_is_rolled_back_when_remover_crashes(three: Cluster) -> None:
+    """Otherwise the leaving member would never vote again, and one more failure would lose quorum."""
     source = "node/cluster/removals.py"
     lines = (SOURCES / source).read_text().splitlines()
     waits = next(number for number, line in enumerate(lines, 1) if "did not give up its vote" in line)
@@ -96,13 +96,13 @@ def test_who_removes_another_may_die(three: Cluster) -> None:
     within(20, "all three are members and vote", is_as_before)
 
 
-def test_a_removal_right_after_another_voter_has_failed_keeps_the_quorum(three: Cluster) -> None:
+def test_removal_right_after_voter_failure_keeps_quorum(three: Cluster) -> None:
     three[3].end()
     three[2].delete("/1.0/cluster/members/m1?force=1")
     three[2].post("/1.0/profiles", {"name": "after"})
 
 
-def test_a_removal_by_force_frees_the_addresses_of_containers_in_maas(three: Cluster) -> None:
+def test_forced_removal_frees_maas_addresses(three: Cluster) -> None:
     with maas.serve(host_of(three[1]), ["m1", "m3"]) as known:
         three[1].patch("/1.0", {"config": {"maas.api.url": known.url, "maas.api.key": known.key}})
         three[3].patch("/1.0", {"config": {"maas.machine": "m3"}})
@@ -116,8 +116,8 @@ def test_a_removal_by_force_frees_the_addresses_of_containers_in_maas(three: Clu
         within(10, "MAAS has forgotten it", lambda: known.devices == {})
 
 
-def test_who_was_removed_while_it_was_down_keeps_its_data(three: Cluster) -> None:
-    """There seems to be nothing on a pool that is not mounted."""
+def test_member_removed_while_offline_keeps_its_data(three: Cluster) -> None:
+    """An unmounted pool must not be mistaken for an empty one."""
     for member in three.members:
         three[1].lxc("storage", "create", "fast", "btrfs", "size=200MiB", "--target", member.name)
     three[1].lxc("storage", "create", "fast", "btrfs")
@@ -125,20 +125,20 @@ def test_who_was_removed_while_it_was_down_keeps_its_data(three: Cluster) -> Non
     three[1].post(
         "/1.0/containers?target=m3", {"name": "precious", "source": {"type": "none"}, "devices": {"root": root}}
     )
-    three[3].end()  # Its mounts go with it, as those of a host that boots again.
+    three[3].end()  # This drops the daemon's mounts, as a reboot does.
     disks = three[3].directory / "disks"
     disks.rename(disks.with_name("away"))
     told = three[1].command("cluster", "remove", "--force", "m3").stdout.decode()
-    assert "Given up (its data stay where they are):\n  container precious of m3\n" in told
+    assert "Dropped from the database (the data stays on disk):\n  container precious of m3\n" in told
     three[3].start()
     within(20, "it says what it keeps", lambda: "storage pool fast, not mounted" in three[3].output())
-    words = 'this server was removed from its cluster, and keeps what only it has. .* "lxd-node cluster leave" makes it'
+    words = 'server was removed from its cluster but still holds data.* "lxd-node cluster leave", which converts it'
     with pytest.raises(ApiError, match=words):
         three[3].get("/internal/ready")
     with pytest.raises(ApiError, match=words):
         three[3].post("/1.0/containers", {"name": "more", "source": {"type": "none"}})
-    assert b"goes on without this server" in three[3].lxc("cluster", "list").stdout
-    assert '"lxd-node cluster leave" makes it' in three[3].command("cluster", "list").stdout.decode()
+    assert b"no longer part of the cluster" in three[3].lxc("cluster", "list").stdout
+    assert '"lxd-node cluster leave", which converts it' in three[3].command("cluster", "list").stdout.decode()
     disks.with_name("away").rename(disks)
     three[3].command("cluster", "leave")
     three[3].wait_ready()
@@ -154,7 +154,7 @@ def _copy(member: Daemon, source: str, name: str) -> bool:
     return True
 
 
-def test_data_that_nobody_knows_are_kept_when_their_member_leaves(three: Cluster) -> None:
+def test_leaving_member_keeps_orphaned_volumes(three: Cluster) -> None:
     lost = three[3].directory / "storage-pools/default/containers/lost/rootfs"
     lost.mkdir(parents=True)
     three[1].delete("/1.0/cluster/members/m3")
@@ -162,7 +162,7 @@ def test_data_that_nobody_knows_are_kept_when_their_member_leaves(three: Cluster
     assert lost.is_dir()
 
 
-def test_who_leaves_keeps_what_a_lost_member_was_moving_to_it(three: Cluster) -> None:
+def test_leaving_member_keeps_unfinished_move_from_lost_member(three: Cluster) -> None:
     """Its copy is the only one."""
     source = "node/containers/moves/receiving.py"
     lines = (SOURCES / source).read_text().splitlines()
@@ -178,20 +178,20 @@ def test_who_leaves_keeps_what_a_lost_member_was_moving_to_it(three: Cluster) ->
     within(10, "a majority is missing", lambda: three[1].get("/internal/cluster/status")["missing"])
     three[1].command("cluster", "recover", "--yes")
     three[3].start()
-    within(20, "it says what it keeps", lambda: "goes on without" in three[3].output() or "kept=" in three[3].output())
+    within(20, "it says what it keeps", lambda: "includes this" in three[3].output() or "kept=" in three[3].output())
     three[3].command("cluster", "leave")
     three[3].wait_ready().command("adopt", "--yes")
     assert three[3].get("/1.0/containers") == ["/1.0/containers/precious"]
 
 
-def test_a_member_does_not_leave_unless_it_is_removed(three: Cluster) -> None:
+def test_member_cannot_leave_without_removal(three: Cluster) -> None:
     three[1].post("/1.0/containers?target=m3", {"name": "precious", "source": {"type": "none"}})
     with pytest.raises(ApiError, match=r"a member of its cluster: remove it \(lxd-node cluster remove m3\)"):
         three[3].put("/1.0/cluster", {"enabled": False})
     assert (three[3].directory / "storage-pools/default/containers/precious").is_dir()
 
 
-def test_no_container_is_lost_that_is_made_meanwhile(three: Cluster) -> None:
+def test_containers_created_during_removal_are_not_lost(three: Cluster) -> None:
     acknowledged, is_over = list[str](), threading.Event()
 
     def make(client: int) -> None:
@@ -206,7 +206,7 @@ def test_no_container_is_lost_that_is_made_meanwhile(three: Cluster) -> None:
     clients = [threading.Thread(target=make, args=(client,)) for client in range(3)]
     for client in clients:
         client.start()
-    with suppress(ApiError):  # Refused when one was made there in time.
+    with suppress(ApiError):  # Rejected if a container was placed there first.
         three[2].delete("/1.0/cluster/members/m3")
     is_over.set()
     for client in clients:
@@ -215,7 +215,7 @@ def test_no_container_is_lost_that_is_made_meanwhile(three: Cluster) -> None:
     assert acknowledged and set(acknowledged) <= there
 
 
-def test_who_was_removed_ends_no_daemon_by_a_hello_that_cannot_be_read(three: Cluster) -> None:
+def test_malformed_hello_from_removed_member_is_harmless(three: Cluster) -> None:
     three[3].end()
     three[1].delete("/1.0/cluster/members/m3?force=1")
     arguments = three[1].address.partition(":")[0], str(three[3].directory)
@@ -224,7 +224,7 @@ def test_who_was_removed_ends_no_daemon_by_a_hello_that_cannot_be_read(three: Cl
 
 
 @pytest.mark.parametrize("lie", ["a store", "a removal", "no text", "no store"])
-def test_who_has_lost_its_store_does_not_believe_one_that_was_removed_meanwhile(three: Cluster, lie: str) -> None:
+def test_resync_does_not_trust_member_removed_meanwhile(three: Cluster, lie: str) -> None:
     gone, honest, away = three.members
     away.end()
     honest.delete("/1.0/cluster/members/m1?force=1")
@@ -253,8 +253,8 @@ def test_who_has_lost_its_store_does_not_believe_one_that_was_removed_meanwhile(
     assert honest.get("/1.0/profiles/after")
 
 
-def test_who_was_removed_makes_no_logins(three: Cluster) -> None:
-    """Its files still have what signs them."""
+def test_removed_member_cannot_forge_logins(three: Cluster) -> None:
+    """Its files still contain the macaroon root key."""
     key = str(bakery.generate_key().public_key)
     three[1].patch("/1.0", {"config": {"candid.api.url": "https://192.0.2.1", "candid.api.key": key}})
     assert ask(three[1], "/1.0")[0] == 401
@@ -267,13 +267,13 @@ def test_who_was_removed_makes_no_logins(three: Cluster) -> None:
 
 
 def _secrets(member: Daemon) -> list[bytes]:
-    """What signs logins, as a member's journal has it."""
+    """Extract the macaroon root keys from a member's Raft log."""
     journals = b"".join(path.read_bytes() for path in (member.directory / "raft").glob("journal-*"))
     return re.findall(rb"candid\.secret.{0,100}?([0-9a-f]{64})", journals, re.DOTALL)
 
 
 def _login(secret: str) -> str:
-    """The header of a login that no identity server has seen."""
+    """Forge a login cookie from a macaroon root key."""
     store = bakery.MemoryKeyStore(bytes.fromhex(secret))
     oven = bakery.Oven(root_keystore_for_ops=lambda _operations: store)
     until = datetime.now(UTC).replace(tzinfo=None) + timedelta(hours=1)
@@ -282,7 +282,7 @@ def _login(secret: str) -> str:
 
 
 def hoard(member: Daemon) -> str:
-    """Makes a container with more snapshots than one change of the store can delete; returns its URL."""
+    """Create a container with more snapshots than one transaction can delete, and return its URL."""
     url = f"/1.0/containers/{'c' * 63}"
     member.post(f"/1.0/containers?target={member.name}", {"name": "c" * 63, "source": {"type": "none"}})
     for number in range(400):
@@ -290,13 +290,13 @@ def hoard(member: Daemon) -> str:
     return url
 
 
-def test_a_container_is_deleted_however_many_snapshots_it_has(three: Cluster) -> None:
+def test_container_with_many_snapshots_is_deleted(three: Cluster) -> None:
     three[1].delete(hoard(three[3]))
     assert three[2].get("/1.0/containers") == []
 
 
-def test_a_member_is_removed_by_force_however_much_it_holds(three: Cluster) -> None:
-    """All its documents were to go in one change, which the store refused: it stayed a member, with all rights."""
+def test_forced_removal_of_member_with_many_records(three: Cluster) -> None:
+    """Regression: an oversized transaction must not leave the member in the cluster with full access."""
     hoard(three[3])
     three[3].lxc("storage", "volume", "create", "default", "lost", "--target", "m3")
     three[3].lxc("storage", "volume", "snapshot", "default", "lost")
@@ -306,8 +306,8 @@ def test_a_member_is_removed_by_force_however_much_it_holds(three: Cluster) -> N
     assert three[2].get("/1.0/storage-pools/default/volumes") == []
 
 
-def test_so_is_one_with_more_images_than_one_change_can_delete(three: Cluster) -> None:
-    """Long aliases stand for thousands of images. They stayed, and so did the member's parts of pools."""
+def test_forced_removal_of_member_with_many_images(three: Cluster) -> None:
+    """Long aliases simulate thousands of images, more than one transaction can delete."""
     for number in range(8):
         fingerprint = three[3].ask("POST", "/1.0/images", another(number))["metadata"]["fingerprint"]
         for alias in range(250):
@@ -317,7 +317,7 @@ def test_so_is_one_with_more_images_than_one_change_can_delete(three: Cluster) -
 
 
 def _die_before_the_pieces(remover: Daemon, removed: Daemon) -> None:
-    """Has a member end between a removal by force and the documents that follow it."""
+    """Crash the remover between a forced removal and the batched deletion of the member's records."""
     source = "node/cluster/removals.py"
     lines = (SOURCES / source).read_text().splitlines()
     pieces = next(number for number, line in enumerate(lines, 1) if "self._nouns, leaving.number)" in line)
@@ -329,8 +329,8 @@ def _die_before_the_pieces(remover: Daemon, removed: Daemon) -> None:
         remover.delete(f"/1.0/cluster/members/{removed.name}?force=1")
 
 
-def test_the_documents_of_a_removed_member_go_though_its_remover_never_comes_back(three: Cluster) -> None:
-    """Only the note of that one knew of them. No request could delete them."""
+def test_removed_member_records_are_deleted_without_remover(three: Cluster) -> None:
+    """Regression: the cleanup must not depend on the remover's local intent record."""
     three[1].patch("/1.0", {"config": {"cluster.max_voters": "1"}})
     within(20, "one votes", lambda: len(three[1].get("/internal/cluster/status")["raft"]["voters"]) == 1)
     leader = three.leader()
@@ -341,8 +341,8 @@ def test_the_documents_of_a_removed_member_go_though_its_remover_never_comes_bac
     within(25, "its container has gone", lambda: url not in leader.get("/1.0/containers"))
 
 
-def test_a_remover_that_leads_at_its_start_frees_the_addresses_in_maas(three: Cluster) -> None:
-    """It dropped the documents while it mounted its pools, and ended at the first work in the background."""
+def test_restarted_leader_finishes_removal_and_frees_maas_addresses(three: Cluster) -> None:
+    """Regression: the cleanup may run while the daemon is still mounting its pools."""
     three[1].patch("/1.0", {"config": {"cluster.max_voters": "1"}})
     within(20, "one votes", lambda: len(three[1].get("/internal/cluster/status")["raft"]["voters"]) == 1)
     remover = three.leader()
@@ -359,8 +359,8 @@ def test_a_remover_that_leads_at_its_start_frees_the_addresses_in_maas(three: Cl
         within(10, "MAAS has forgotten it", lambda: known.devices == {})
 
 
-def test_a_removal_that_is_asked_of_a_daemon_that_starts_frees_the_addresses_in_maas(three: Cluster) -> None:
-    """It was answered with an error though it was done, and MAAS was never told. So was a recovery."""
+def test_removal_during_daemon_startup_frees_maas_addresses(three: Cluster) -> None:
+    """Regression: the removal must succeed and reach MAAS even before startup has finished."""
     remover, removed = three[1], three[3]
     with maas.serve(host_of(remover), [member.name for member in three.members]) as known:
         remover.patch("/1.0", {"config": {"maas.api.url": known.url, "maas.api.key": known.key}})
@@ -393,8 +393,8 @@ stream.recv(65536)
 
 
 @pytest.mark.parametrize("said", [b'[{"epoch": 999}]', b'[{"epoch": null}]', b"[{}, {}]"])
-def test_a_hello_that_is_held_back_until_after_the_removal_stops_nobody(three: Cluster, said: bytes) -> None:
-    """`said`: what is wrong in the hello, and the messages behind it."""
+def test_hello_delayed_past_removal_is_harmless(three: Cluster, said: bytes) -> None:
+    """`said` contains the changes to the hello, followed by further messages."""
     three[3].end()
     arguments = three[1].address.partition(":")[0], str(three[3].directory)
     argv = [*host_of(three[3]).enter, sys.executable, "-c", _GREET_LATE, *arguments]

@@ -1,4 +1,4 @@
-"""Backups of the store that were written in the middle of some work, or are restored on a server without its store."""
+"""Restoring database backups taken during an operation, or on a server that lost its database."""
 
 import shutil
 import sys
@@ -38,7 +38,7 @@ _EMPTY = {"name": "work", "source": {"type": "none"}}
 
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """A cluster of one whose work on pools can be held up, and a server that could join it."""
+    """A one-member cluster whose storage operations can be paused, and a server to join it."""
     made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "s")
     made[1].program = [sys.executable, "-c", _WAITING]
     try:
@@ -50,8 +50,7 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
 
 @contextmanager
 def _restored(server: Daemon, method: str, path: str, body: object = None) -> Iterator[None]:
-    """Writes a backup in the middle of a request. The block follows that request. Then the backup is restored, and the
-    daemon started again."""
+    """Take a backup during a request, run the block after the request, then restore and restart."""
     flag, waits = Path(f"{server.directory}.hold"), Path(f"{server.directory}.holds")
     flag.touch()
     with ThreadPoolExecutor() as threads:
@@ -79,14 +78,14 @@ def _adopt(server: Daemon, data: Path) -> None:
     assert data.read_text() == "precious"
 
 
-def test_a_volume_that_was_being_made_keeps_its_data(two: Cluster) -> None:
+def test_volume_pending_in_backup_keeps_its_data(two: Cluster) -> None:
     with _restored(two[1], "POST", _VOLUMES, {"name": "work"}):
         data = _write(two[1], "default/custom/default_work")
     _adopt(two[1], data)
     assert two[1].get(f"{_VOLUMES}/work")
 
 
-def test_a_snapshot_that_was_being_made_keeps_its_data(two: Cluster) -> None:
+def test_snapshot_pending_in_backup_keeps_its_data(two: Cluster) -> None:
     two[1].post(_CONTAINERS, _EMPTY)
     _write(two[1], "default/containers/work/rootfs")
     with _restored(two[1], "POST", f"{_CONTAINERS}/work/snapshots", {"name": "first"}):
@@ -95,7 +94,7 @@ def test_a_snapshot_that_was_being_made_keeps_its_data(two: Cluster) -> None:
     assert two[1].get(f"{_CONTAINERS}/work/snapshots/first")
 
 
-def test_a_snapshot_of_a_volume_that_was_being_made_keeps_its_data(two: Cluster) -> None:
+def test_volume_snapshot_pending_in_backup_keeps_its_data(two: Cluster) -> None:
     two[1].post(_VOLUMES, {"name": "work"})
     _write(two[1], "default/custom/default_work")
     with _restored(two[1], "POST", f"{_VOLUMES}/work/snapshots", {"name": "first"}):
@@ -104,7 +103,7 @@ def test_a_snapshot_of_a_volume_that_was_being_made_keeps_its_data(two: Cluster)
     assert two[1].get(f"{_VOLUMES}/work/snapshots/first")
 
 
-def test_a_container_with_the_name_of_one_that_was_being_deleted_keeps_its_data(two: Cluster) -> None:
+def test_container_recreated_after_backed_up_delete_keeps_data(two: Cluster) -> None:
     two[1].post(_CONTAINERS, _EMPTY)
     with _restored(two[1], "DELETE", f"{_CONTAINERS}/work"):
         two[1].post(_CONTAINERS, _EMPTY)
@@ -113,7 +112,7 @@ def test_a_container_with_the_name_of_one_that_was_being_deleted_keeps_its_data(
     assert two[1].get(f"{_CONTAINERS}/work")
 
 
-def test_a_pool_with_the_name_of_one_that_was_being_deleted_keeps_its_data(two: Cluster) -> None:
+def test_pool_recreated_after_backed_up_delete_keeps_data(two: Cluster) -> None:
     pool = {"name": "other", "driver": "dir"}
     two[1].post(_POOLS, pool)
     with _restored(two[1], "DELETE", f"{_POOLS}/other"):
@@ -123,7 +122,7 @@ def test_a_pool_with_the_name_of_one_that_was_being_deleted_keeps_its_data(two: 
     assert data.read_text() == "precious"
 
 
-def test_a_container_that_was_moving_is_not_busy_for_ever(two: Cluster) -> None:
+def test_container_moving_in_backup_is_not_left_busy(two: Cluster) -> None:
     two[1].post(_POOLS, {"name": "other", "driver": "dir"})
     two[1].post(_CONTAINERS, _EMPTY)
     with _restored(two[1], "POST", f"{_CONTAINERS}/work", {"name": "work", "migration": True, "pool": "other"}):
@@ -131,8 +130,8 @@ def test_a_container_that_was_moving_is_not_busy_for_ever(two: Cluster) -> None:
     two[1].delete(f"{_CONTAINERS}/work")
 
 
-def test_a_cluster_that_is_restored_without_its_store_keeps_a_certificate_and_can_be_joined(two: Cluster) -> None:
-    """The backup has no key of a cluster that never replaced it, and the start on a new store removes the file."""
+def test_restore_without_database_keeps_certificate_and_is_joinable(two: Cluster) -> None:
+    """The backup lacks a cluster key that was never replaced, and a start without a database deletes it."""
     first = two[1]
     backup = first.request("GET", "/internal/cluster/backup")[2]
     first.end()
@@ -149,7 +148,7 @@ def test_a_cluster_that_is_restored_without_its_store_keeps_a_certificate_and_ca
     two.join(two[2])
 
 
-def test_who_has_joined_since_the_backup_does_not_go_on_as_a_second_cluster(directory: Path) -> None:
+def test_members_joined_after_backup_do_not_form_second_cluster(directory: Path) -> None:
     made = Cluster(directory / "since", 3, PREFIX + "s")
     try:
         first, *later = made.start().members
@@ -159,8 +158,8 @@ def test_who_has_joined_since_the_backup_does_not_go_on_as_a_second_cluster(dire
             made.join(member)
         within(15, "three vote", lambda: len(first.get("/internal/cluster/status")["raft"]["voters"]) == 3)
         first.post("/internal/cluster/restore", backup)
-        within(10, "it is told", lambda: b"goes on without" in later[0].request("GET", "/1.0/cluster/members/m2")[2])
-        with pytest.raises(ApiError, match="goes on without this server"):
+        within(10, "it is told", lambda: b"no longer part of" in later[0].request("GET", "/1.0/cluster/members/m2")[2])
+        with pytest.raises(ApiError, match="no longer includes this server"):
             later[0].post(_POOLS, {"name": "other", "driver": "dir"})
     finally:
         made.stop()

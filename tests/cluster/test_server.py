@@ -1,4 +1,4 @@
-"""One server over its unix socket and over TLS: configuration, trust, profiles, and what bad input gets."""
+"""A standalone server over its Unix socket and TLS: configuration, trust, profiles and invalid input."""
 
 import base64
 import json
@@ -17,7 +17,7 @@ from tests.harness.daemons import PASSWORD, ApiError, Daemon, unhurried, within
 
 
 def curl(server: Daemon, *argv: str, pair: tuple[Path, Path] | None = None) -> tuple[int, dict[str, object]]:
-    """(status, JSON body) of one request over TLS from the server's own namespace."""
+    """Send a request over TLS from the server's namespace and return the status and the JSON body."""
     assert server.host is not None
     shown = ["--cert", str(pair[0]), "--key", str(pair[1])] if pair else []
     done = subprocess.run(
@@ -29,7 +29,7 @@ def curl(server: Daemon, *argv: str, pair: tuple[Path, Path] | None = None) -> t
 
 @pytest.fixture
 def client(tmp_path: Path) -> tuple[KeyPair, tuple[Path, Path]]:
-    """A client's key pair, and its files."""
+    """A client key pair and the paths of its files."""
     pair = make()
     paths = tmp_path / "client.crt", tmp_path / "client.key"
     paths[0].write_text(pair.certificate)
@@ -41,7 +41,7 @@ def client(tmp_path: Path) -> tuple[KeyPair, tuple[Path, Path]]:
 
 
 @pytest.mark.extension("patch")
-def test_patch_changes_what_is_given_and_put_everything(server: Daemon) -> None:
+def test_patch_merges_and_put_replaces(server: Daemon) -> None:
     before = server.get("/1.0")["config"]
     server.patch("/1.0", {"config": {"core.proxy_http": "http://proxy:1", "images.auto_update_interval": "7"}})
     server.patch("/1.0", {"config": {"core.proxy_http": "http://proxy:2"}})
@@ -59,7 +59,7 @@ def test_patch_changes_what_is_given_and_put_everything(server: Daemon) -> None:
 @pytest.mark.parametrize(
     "path", ["/1.0", "/1.0/profiles/default", "/1.0/networks/lxdbr0", "/1.0/storage-pools/default"]
 )
-def test_a_change_under_an_old_etag_is_refused(server: Daemon, path: str) -> None:
+def test_update_with_outdated_etag_is_rejected(server: Daemon, path: str) -> None:
     _status, headers, body = server.request("GET", path)
     shown = json.loads(body)["metadata"]
     etag = headers["etag"]
@@ -77,7 +77,7 @@ def test_a_change_under_an_old_etag_is_refused(server: Daemon, path: str) -> Non
 
 
 @pytest.mark.extension("https_allowed_credentials")
-def test_the_cors_headers_follow_the_settings(server: Daemon) -> None:
+def test_cors_headers_follow_config(server: Daemon) -> None:
     assert "access-control-allow-credentials" not in server.request("GET", "/1.0")[1]
     allowed = {"core.https_allowed_credentials": "true", "core.https_allowed_origin": "https://ui"}
     server.patch("/1.0", {"config": allowed})
@@ -91,14 +91,14 @@ def test_the_cors_headers_follow_the_settings(server: Daemon) -> None:
     assert "access-control-allow-credentials" not in server.request("GET", "/1.0")[1]
 
 
-def test_an_address_that_cannot_be_bound_changes_nothing(server: Daemon) -> None:
+def test_unbindable_address_changes_nothing(server: Daemon) -> None:
     with pytest.raises(ApiError, match="cannot listen on https socket"):
         server.patch("/1.0", {"config": {"core.https_address": "192.0.2.9:8443"}})
     assert server.get("/1.0")["config"]["core.https_address"] == server.address
     assert curl(server, f"https://{server.address}/1.0")[0] == 200
 
 
-def test_a_second_daemon_on_the_same_state_refuses_to_start(server: Daemon) -> None:
+def test_second_daemon_on_same_directory_fails_to_start(server: Daemon) -> None:
     second = Daemon(server.directory, server.host, "second").start()
     assert second.process is not None
     assert second.process.wait(unhurried(15)) != 0
@@ -109,7 +109,7 @@ def test_a_second_daemon_on_the_same_state_refuses_to_start(server: Daemon) -> N
 # Trust
 
 
-def test_guests_see_only_what_is_open(server: Daemon) -> None:
+def test_untrusted_client_sees_only_public_endpoints(server: Daemon) -> None:
     status, body = curl(server, f"https://{server.address}/1.0")
     metadata = body["metadata"]
     assert isinstance(metadata, dict)
@@ -123,7 +123,7 @@ def test_guests_see_only_what_is_open(server: Daemon) -> None:
     assert curl(server, "-X", "OPTIONS", f"https://{server.address}/1.0/containers") == (200, {})
 
 
-def test_a_client_adds_itself_with_the_password(server: Daemon, client: tuple[KeyPair, tuple[Path, Path]]) -> None:
+def test_client_adds_itself_with_trust_password(server: Daemon, client: tuple[KeyPair, tuple[Path, Path]]) -> None:
     pair, paths = client
     url = f"https://{server.address}/1.0"
     wrong = json.dumps({"type": "client", "password": "guess"})
@@ -141,7 +141,7 @@ def test_a_client_adds_itself_with_the_password(server: Daemon, client: tuple[Ke
 
 
 @pytest.mark.extension("certificate_update")
-def test_a_certificate_is_renamed_and_keeps_its_type(server: Daemon) -> None:
+def test_certificate_can_be_renamed_but_not_retyped(server: Daemon) -> None:
     pair = make()
     text = base64.b64encode(pair.der).decode()
     server.post("/1.0/certificates", {"type": "client", "name": "laptop", "certificate": text})
@@ -166,7 +166,7 @@ def test_a_certificate_is_renamed_and_keeps_its_type(server: Daemon) -> None:
     assert gone.value.code == 404
 
 
-def test_the_real_client_adds_a_remote_and_works_over_tls(server: Daemon) -> None:
+def test_lxc_adds_remote_and_works_over_tls(server: Daemon) -> None:
     server.lxc("remote", "add", "self", f"https://{server.address}", "--accept-certificate", "--password", PASSWORD)
     assert b"environment:" in server.lxc("info", "self:").stdout
     server.lxc("profile", "create", "self:remote-made")
@@ -178,7 +178,7 @@ def test_the_real_client_adds_a_remote_and_works_over_tls(server: Daemon) -> Non
 
 
 @pytest.mark.extension("entity_description")
-def test_objects_keep_their_descriptions(server: Daemon) -> None:
+def test_descriptions_are_stored(server: Daemon) -> None:
     root = {"root": {"type": "disk", "path": "/", "pool": "default"}}
     server.post(
         "/1.0/containers",
@@ -192,7 +192,7 @@ def test_objects_keep_their_descriptions(server: Daemon) -> None:
 
 
 @pytest.mark.extension("profile_usedby")
-def test_a_profile_names_the_containers_that_use_it(server: Daemon) -> None:
+def test_profile_used_by_lists_containers(server: Daemon) -> None:
     server.post("/1.0/profiles", {"name": "worn"})
     assert server.get("/1.0/profiles/worn")["used_by"] == []
     server.post("/1.0/containers", {"name": "wearer", "profiles": ["default", "worn"], "source": {"type": "none"}})
@@ -207,7 +207,7 @@ def test_a_profile_names_the_containers_that_use_it(server: Daemon) -> None:
 
 
 @pytest.mark.extension("resources")
-def test_the_hardware_and_how_full_a_pool_is_are_told(server: Daemon, directory: Path) -> None:
+def test_resources_report_hardware_and_pool_usage(server: Daemon, directory: Path) -> None:
     found = server.get("/1.0/resources")
     lines = Path("/proc/meminfo").read_text().splitlines()
     kernel = {line.split(":")[0]: int(line.split()[1]) * 1024 for line in lines if "kB" in line}
@@ -227,7 +227,7 @@ def test_the_hardware_and_how_full_a_pool_is_are_told(server: Daemon, directory:
 
 
 @pytest.mark.extension("operation_description")
-def test_each_change_and_each_refusal_has_a_line_in_the_log(server: Daemon) -> None:
+def test_changes_and_rejections_are_logged(server: Daemon) -> None:
     server.post("/1.0/profiles", {"name": "told"})
     server.request("POST", "/1.0/profiles", {"name": "told"})
     server.delete("/1.0/profiles/told")
@@ -238,7 +238,7 @@ def test_each_change_and_each_refusal_has_a_line_in_the_log(server: Daemon) -> N
     assert "request='DELETE /1.0/profiles/told'" in deleted
 
 
-def test_operations_say_what_they_do(server: Daemon) -> None:
+def test_operations_have_descriptions(server: Daemon) -> None:
     made = server.ask("POST", "/1.0/containers", {"name": "worked", "source": {"type": "none"}})
     assert made["description"] == "Creating container"
     assert made["resources"]["containers"] == ["/1.0/containers/worked"]
@@ -284,7 +284,7 @@ def test_operations_say_what_they_do(server: Daemon) -> None:
         ("POST", "/1.0/images", {}, 500, "Invalid images JSON"),
     ],
 )
-def test_bad_input_gets_a_clear_error_and_stores_nothing(
+def test_invalid_input_returns_error_and_changes_nothing(
     server: Daemon, method: str, path: str, body: object, code: int, words: str
 ) -> None:
     before = server.get("/1.0/profiles?recursion=1"), server.get("/1.0")["config"]
@@ -299,7 +299,7 @@ def test_bad_input_gets_a_clear_error_and_stores_nothing(
     assert (server.get("/1.0/profiles?recursion=1"), server.get("/1.0")["config"]) == before
 
 
-def test_a_huge_body_is_refused_without_being_read(server: Daemon) -> None:
+def test_oversized_body_is_rejected_unread(server: Daemon) -> None:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(str(server.socket))
         connection.sendall(b"POST /1.0/profiles HTTP/1.1\r\nHost: x\r\nContent-Length: 104857600\r\n\r\n{")
@@ -310,7 +310,7 @@ def test_a_huge_body_is_refused_without_being_read(server: Daemon) -> None:
     assert "Traceback" not in server.output()[before - 2000 :]
 
 
-def test_half_a_handshake_and_noise_disturb_nobody(server: Daemon) -> None:
+def test_broken_tls_handshakes_are_harmless(server: Daemon) -> None:
     host, port = server.address.split(":")
     script = (
         "import socket,sys\n"
@@ -340,8 +340,8 @@ _UPGRADE = (
     ],
     ids=["host", "connection", "host of a websocket"],
 )
-def test_odd_headers_fill_no_log(server: Daemon, headers: bytes, status: bytes) -> None:
-    """A stranger may send them as often as he likes: each had written a few kilobytes."""
+def test_malformed_headers_log_no_traceback(server: Daemon, headers: bytes, status: bytes) -> None:
+    """Regression: an untrusted client must not be able to flood the log with tracebacks."""
     before = len(server.output())
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(str(server.socket))
@@ -353,7 +353,7 @@ def test_odd_headers_fill_no_log(server: Daemon, headers: bytes, status: bytes) 
     assert "Traceback" not in server.output()[before:]
 
 
-def test_an_expired_certificate_is_refused_though_it_is_in_the_store(server: Daemon, tmp_path: Path) -> None:
+def test_expired_certificate_in_trust_store_is_rejected(server: Daemon, tmp_path: Path) -> None:
     paths = tmp_path / "old.crt", tmp_path / "old.key"
     old = pair_until(-1)
     paths[0].write_text(old.certificate)
@@ -363,7 +363,7 @@ def test_an_expired_certificate_is_refused_though_it_is_in_the_store(server: Dae
     assert curl(server, f"https://{server.address}/1.0/profiles", pair=paths)[0] == 403
 
 
-def test_the_daemon_starts_again_with_what_it_had(server: Daemon) -> None:
+def test_state_survives_daemon_crash(server: Daemon) -> None:
     server.post("/1.0/profiles", {"name": "durable"})
     server.kill()
     server.start().wait_ready()

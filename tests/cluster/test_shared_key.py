@@ -1,4 +1,4 @@
-"""A first member whose own key is the cluster's, as older versions have left it: all other members have that key."""
+"""A first member whose server key is also the cluster key, as older versions left it."""
 
 import subprocess
 import sys
@@ -76,7 +76,7 @@ with suppress(OSError):
 
 @pytest.fixture
 def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """The first has just been upgraded. The second is away, so that the first cannot take another key."""
+    """A just-upgraded first member, which cannot replace its key because the second is offline."""
     made = Cluster(directory / tmp_path.name[-8:], 2, PREFIX + "k")
     first, program = made[1], made[1].program
     first.program = [sys.executable, "-c", OLDER]
@@ -93,19 +93,19 @@ def two(directory: Path, tmp_path: Path) -> Iterator[Cluster]:
 
 
 def _second_is(two: Cluster) -> str:
-    """What the first says to the second, which shows the key that it has got as the cluster's."""
+    """Return the `auth` status that the first member gives the second when it presents the cluster key."""
     return subprocess.check_output(
         [*host_of(two[2]).enter, sys.executable, "-c", _ASK, two[1].address, two[2].directory], text=True
     ).strip()
 
 
-def test_who_is_removed_by_force_cannot_pose_as_it(two: Cluster) -> None:
-    """The cluster got another key by that, and so the first member took its own for a secret."""
+def test_force_removed_member_cannot_impersonate_first_member(two: Cluster) -> None:
+    """Regression: replacing the cluster key must not make the old shared key look private."""
     two[1].delete("/1.0/cluster/members/m2?force=1")
     within(10, "the removed one is a stranger", lambda: _second_is(two) == "untrusted")
 
 
-def test_it_takes_another_key_after_the_cluster_has(two: Cluster) -> None:
+def test_member_key_is_replaced_even_after_cluster_key_changed(two: Cluster) -> None:
     first, pair = two[1], keypair.make()
     body = {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}
     first.put("/1.0/cluster/certificate", body)
@@ -117,7 +117,10 @@ def test_it_takes_another_key_after_the_cluster_has(two: Cluster) -> None:
 
 @contextmanager
 def _across_the_removal(two: Cluster, script: str) -> Iterator[list[str]]:
-    """The second connects as the first, is removed, and goes on after the block. The list gets what it says then."""
+    """Connect with the shared key, remove the second member, and resume `script` after the block.
+
+    The yielded list then receives the script's output.
+    """
     argv = [*host_of(two[2]).enter, sys.executable, "-c", _CONNECT + script, two[1].address, str(two[2].directory)]
     said: list[str] = []
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as second:
@@ -128,26 +131,26 @@ def _across_the_removal(two: Cluster, script: str) -> Iterator[list[str]]:
         said += second.communicate(timeout=20)[0].split()
 
 
-def test_a_request_that_was_begun_with_the_key_before_changes_nothing(two: Cluster) -> None:
+def test_request_started_with_revoked_key_is_rejected(two: Cluster) -> None:
     with _across_the_removal(two, _HELD_BODY) as said:
         pass
     assert said == ["403"] and two[1].request("GET", "/1.0/profiles/marker")[0] == 404
 
 
-def test_a_token_ends_with_the_key_whatever_author_it_names(two: Cluster) -> None:
+def test_token_is_revoked_with_key_whatever_requestor_it_names(two: Cluster) -> None:
     with _across_the_removal(two, _TOKEN):
         within(5, "it is withdrawn", lambda: not two[1].get("/1.0/operations").get("running"))
 
 
-def test_it_has_no_stream_of_raft_with_itself(two: Cluster) -> None:
-    """No stream of the true member would ever take the place of that one."""
+def test_raft_connection_with_own_identity_is_ignored(two: Cluster) -> None:
+    """No connection from the real member would ever replace such a connection."""
     with _across_the_removal(two, _RAFT):
         pass
     time.sleep(1)
     assert two[1].get("/internal/cluster/status")["store"]["term"] < 1000
 
 
-def test_a_key_that_cannot_be_written_ends_no_daemon(two: Cluster) -> None:
+def test_failed_key_write_does_not_crash_daemon(two: Cluster) -> None:
     (two[1].directory / "server.new.new").symlink_to("/dev/full")
     two[1].delete("/1.0/cluster/members/m2?force=1")
     within(10, "it has tried", lambda: "No space left on device" in two[1].output())
@@ -155,8 +158,8 @@ def test_a_key_that_cannot_be_written_ends_no_daemon(two: Cluster) -> None:
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_one_pair_is_not_given_to_a_member_and_to_the_cluster(directory: Path, order: int) -> None:
-    """A removal by force replaced it as the cluster's alone, and the removed server could pose as that member."""
+def test_same_key_pair_cannot_serve_member_and_cluster(directory: Path, order: int) -> None:
+    """Otherwise a forced removal would replace only the cluster's copy, and allow impersonation."""
     pair, two = keypair.make(), Cluster(directory / f"both{order}", 2, PREFIX + "k")
     earlier, later = [
         ("/internal/certificate", {"certificate": pair.certificate, "key": pair.key}),

@@ -1,4 +1,4 @@
-"""Scheduled snapshots and their expiry, on a cluster whose schedulers read a clock that the tests set."""
+"""Scheduled snapshots and their expiry, with a scheduler clock that the tests control."""
 
 import json
 import os
@@ -81,9 +81,10 @@ def change(holder: Daemon, schedule: str, *command: str) -> None:
 
 
 def expect(api: Daemon, *wanted: str) -> None:
-    """Wait for these snapshots, and check that no more follow.
+    """Wait for these snapshots and check that no more follow.
 
-    A snapshot that is created already expired shows when the scheduler has been through the container again."""
+    The deletion of an already expired snapshot shows that the scheduler has processed the container again.
+    """
     within(30, f"the snapshots are {wanted}", lambda: names(api) == list(wanted))
     api.post(f"{URL}/snapshots", {"name": (marker := f"marker{next(_unique)}"), "expires_at": "2000-01-01T00:00:00Z"})
     within(30, "the marker has expired", lambda: marker not in names(api))
@@ -91,7 +92,9 @@ def expect(api: Daemon, *wanted: str) -> None:
 
 
 @pytest.mark.extension("snapshot_scheduling")
-def test_a_schedule_neither_skips_nor_doubles(cluster: Cluster, api: Daemon, clock: Path, directory: Path) -> None:
+def test_schedule_neither_skips_nor_duplicates_snapshots(
+    cluster: Cluster, api: Daemon, clock: Path, directory: Path
+) -> None:
     holder = cluster[1]
     change(holder, "@hourly", "config", "set", "c1", "snapshots.schedule=@hourly", "snapshots.schedule.stopped=true")
     expect(api)
@@ -121,7 +124,7 @@ def test_a_schedule_neither_skips_nor_doubles(cluster: Cluster, api: Daemon, clo
 
 
 @pytest.mark.extension("snapshot_schedule_aliases", "instance_snapshot_never")
-def test_a_profile_schedules_snapshots_of_running_containers(cluster: Cluster, api: Daemon, clock: Path) -> None:
+def test_profile_schedules_snapshots_of_running_containers(cluster: Cluster, api: Daemon, clock: Path) -> None:
     config = {"snapshots.schedule": "@startup, 30 * * * *", "snapshots.pattern": "auto-%d"}
     api.post("/1.0/profiles", {"name": (profile := f"hourly{next(_unique)}"), "config": config})
     api.lxc("profile", "add", "c1", profile)

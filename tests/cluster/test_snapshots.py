@@ -1,4 +1,4 @@
-"""Snapshots on real daemons: made, listed, renamed, restored and removed, through any member and over a crash."""
+"""Creating, listing, renaming, restoring and deleting snapshots, including after a daemon crash."""
 
 import threading
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def image_named_bb(server: Daemon, image: bytes) -> str:
-    """The busybox image on the server."""
+    """Alias of the busybox image on the server."""
     done = server.ask("POST", "/1.0/images", image)
     server.post("/1.0/images/aliases", {"name": "bb", "target": done["metadata"]["fingerprint"]})
     return "bb"
@@ -22,7 +22,7 @@ def image_named_bb(server: Daemon, image: bytes) -> str:
 
 @pytest.fixture
 def name(server: Daemon, image_named_bb: str, request: pytest.FixtureRequest) -> Iterator[str]:
-    """The name of a stopped container with a file `/root/mark` that says `first`; it is gone afterwards."""
+    """A stopped container whose `/root/mark` contains `first`. It is deleted afterwards."""
     made = request.node.name.removeprefix("test_").partition("[")[0].replace("_", "-")[:50].rstrip("-")
     body = {"name": made, "source": {"type": "image", "alias": image_named_bb}, "config": {"user.a": "1"}}
     server.post("/1.0/containers", body)
@@ -32,26 +32,26 @@ def name(server: Daemon, image_named_bb: str, request: pytest.FixtureRequest) ->
 
 
 def write(server: Daemon, name: str, text: str) -> None:
-    """Puts `text` into the mark of a container."""
+    """Write `text` to the container's marker file."""
     server.ask("POST", f"/1.0/containers/{name}/files?path=/root/mark", text.encode(), {"X-LXD-mode": "0644"})
 
 
 def mark(server: Daemon, name: str) -> str:
-    """What the mark of a container says."""
+    """Read the container's marker file."""
     return server.request("GET", f"/1.0/containers/{name}/files?path=/root/mark")[2].decode()
 
 
 def snapshots(server: Daemon, name: str) -> list[str]:
-    """The names of a container's snapshots, without the container's."""
+    """List the names of a container's snapshots."""
     return [url.rpartition("/")[2] for url in server.get(f"/1.0/containers/{name}/snapshots")]
 
 
 def folder(server: Daemon, name: str) -> Path:
-    """Where the volumes of a container's snapshots are."""
+    """Return the directory of a container's snapshot volumes."""
     return server.directory / "storage-pools/default/snapshots" / name
 
 
-def test_a_snapshot_is_what_the_container_was(server: Daemon, name: str) -> None:
+def test_snapshot_captures_config_and_files(server: Daemon, name: str) -> None:
     was = server.get(f"/1.0/containers/{name}")
     server.post(f"/1.0/containers/{name}/snapshots", {"name": "before"})
     server.patch(f"/1.0/containers/{name}", {"config": {"user.a": "2"}, "description": "changed"})
@@ -72,7 +72,7 @@ def test_a_snapshot_is_what_the_container_was(server: Daemon, name: str) -> None
     assert volume["used_by"][0] in server.get("/1.0/storage-pools/default")["used_by"]
 
 
-def test_names_are_counted_up_and_renamed(server: Daemon, name: str) -> None:
+def test_snapshots_are_numbered_renamed_and_deleted(server: Daemon, name: str) -> None:
     for _ in range(2):
         server.post(f"/1.0/containers/{name}/snapshots", {})
     server.post(f"/1.0/containers/{name}/snapshots", {"name": "snap7"})
@@ -88,7 +88,7 @@ def test_names_are_counted_up_and_renamed(server: Daemon, name: str) -> None:
     assert not (server.directory / "snapshots" / name).is_symlink()
 
 
-def test_a_restore_brings_back_files_and_configuration(server: Daemon, name: str) -> None:
+def test_restore_reverts_files_and_config(server: Daemon, name: str) -> None:
     was = server.get(f"/1.0/containers/{name}")
     volume = f"/1.0/storage-pools/default/volumes/container/{name}"
     server.put(volume, {"config": {"user.a": "1"}, "description": "first"})
@@ -106,7 +106,7 @@ def test_a_restore_brings_back_files_and_configuration(server: Daemon, name: str
     assert mark(server, name) == "first"
 
 
-def test_a_running_container_is_restored_and_runs_again(server: Daemon, name: str) -> None:
+def test_running_container_restarts_after_restore(server: Daemon, name: str) -> None:
     server.put(f"/1.0/containers/{name}/state", {"action": "start"})
     first = server.get(f"/1.0/containers/{name}/state")["pid"]
     server.lxc("snapshot", name, "before")
@@ -119,7 +119,7 @@ def test_a_running_container_is_restored_and_runs_again(server: Daemon, name: st
     assert b"before" in server.lxc("info", name).stdout
 
 
-def test_snapshots_go_and_move_with_their_container(server: Daemon, name: str) -> None:
+def test_snapshots_follow_container_rename_and_delete(server: Daemon, name: str) -> None:
     server.post(f"/1.0/containers/{name}/snapshots", {"name": "before"})
     server.post(f"/1.0/containers/{name}", {"name": f"{name}-new"})
     assert snapshots(server, f"{name}-new") == ["before"]
@@ -133,7 +133,7 @@ def test_snapshots_go_and_move_with_their_container(server: Daemon, name: str) -
     assert server.request("GET", f"/1.0/containers/{name}-new/snapshots")[0] == 404
 
 
-def test_what_is_wrong_is_refused_with_lxds_words(server: Daemon, name: str) -> None:
+def test_invalid_snapshot_request_fails_with_lxd_error_message(server: Daemon, name: str) -> None:
     here = f"/1.0/containers/{name}"
     server.post(f"{here}/snapshots", {"name": "before"})
     server.post(f"{here}/snapshots", {"name": "other"})
@@ -167,7 +167,7 @@ def test_what_is_wrong_is_refused_with_lxds_words(server: Daemon, name: str) -> 
 
 
 @pytest.mark.extension("container_protection_delete")
-def test_a_protected_container_stays_and_its_snapshots_may_go(server: Daemon, name: str) -> None:
+def test_delete_protection_does_not_cover_snapshots(server: Daemon, name: str) -> None:
     server.patch(f"/1.0/containers/{name}", {"config": {"security.protection.delete": "true"}})
     server.post(f"/1.0/containers/{name}/snapshots", {"name": "before"})
     assert server.request("DELETE", f"/1.0/containers/{name}")[0] == 202
@@ -180,10 +180,10 @@ def test_a_protected_container_stays_and_its_snapshots_may_go(server: Daemon, na
     assert server.request("GET", f"/1.0/containers/{name}")[0] == 404
 
 
-def test_a_snapshot_never_takes_foreign_data_over(server: Daemon, name: str) -> None:
+def test_snapshot_does_not_take_over_foreign_data(server: Daemon, name: str) -> None:
     foreign = folder(server, name) / "before"
     foreign.mkdir(parents=True)
-    with pytest.raises(ApiError, match="are in the way: move .*/before away$"):
+    with pytest.raises(ApiError, match="orphaned volume already exists for .*: move .*/before away$"):
         server.post(f"/1.0/containers/{name}/snapshots", {"name": "before"})
     assert foreign.exists() and snapshots(server, name) == []
     assert server.get("/internal/cluster/status")["unknown"] == [str(foreign)]
@@ -191,12 +191,12 @@ def test_a_snapshot_never_takes_foreign_data_over(server: Daemon, name: str) -> 
     foreign.parent.rmdir()
 
 
-# A daemon that is killed half-way.
+# Daemon crashes during a snapshot operation.
 
 
 @pytest.fixture(scope="module")
 def large(server: Daemon) -> Iterator[str]:
-    """A container whose copying takes some time."""
+    """A container large enough to interrupt its copy."""
     done = server.ask("POST", "/1.0/images", unified(assemble(find_busybox(), padding=160)))
     source = {"type": "image", "fingerprint": done["metadata"]["fingerprint"]}
     server.post("/1.0/containers", {"name": "large", "source": source, "config": {"user.a": "1"}})
@@ -205,12 +205,12 @@ def large(server: Daemon) -> Iterator[str]:
 
 
 def restart(server: Daemon) -> None:
-    """kill -9, and another daemon."""
+    """Kill the daemon with SIGKILL and start it again."""
     server.kill()
     server.start().wait_ready()
 
 
-def test_a_snapshot_that_was_cut_short_is_gone(server: Daemon, large: str) -> None:
+def test_interrupted_snapshot_is_rolled_back(server: Daemon, large: str) -> None:
     assert server.request("POST", f"/1.0/containers/{large}/snapshots", {"name": "cut"})[0] == 202
     within(10, "copying", lambda: (folder(server, large) / "cut/rootfs").exists())
     restart(server)
@@ -219,16 +219,16 @@ def test_a_snapshot_that_was_cut_short_is_gone(server: Daemon, large: str) -> No
     server.delete(f"/1.0/containers/{large}/snapshots/cut")
 
 
-def test_a_deletion_that_was_cut_short_is_finished(server: Daemon, large: str) -> None:
+def test_interrupted_snapshot_delete_is_completed(server: Daemon, large: str) -> None:
     server.post(f"/1.0/containers/{large}/snapshots", {"name": "gone"})
     assert server.request("DELETE", f"/1.0/containers/{large}/snapshots/gone")[0] == 202
     restart(server)
-    if snapshots(server, large):  # Either it never began, or it is finished.
+    if snapshots(server, large):  # The deletion either completed or never started.
         server.delete(f"/1.0/containers/{large}/snapshots/gone")
     within(5, "no volume", lambda: not folder(server, large).exists())
 
 
-def test_a_restore_that_was_cut_short_is_finished(server: Daemon, large: str) -> None:
+def test_interrupted_restore_is_completed(server: Daemon, large: str) -> None:
     server.post(f"/1.0/containers/{large}/snapshots", {"name": "whole"})
     server.put(f"/1.0/containers/{large}/state", {"action": "start"})
     write(server, large, "second")
@@ -243,8 +243,8 @@ def test_a_restore_that_was_cut_short_is_finished(server: Daemon, large: str) ->
     server.put(f"/1.0/containers/{large}/state", {"action": "stop", "force": True})
 
 
-def test_commands_run_while_snapshots_are_made(server: Daemon, name: str) -> None:
-    """It stands still for a moment each time, which nobody but a clock in it notices."""
+def test_exec_works_while_snapshots_are_taken(server: Daemon, name: str) -> None:
+    """Each snapshot freezes the container briefly, which clients must not notice."""
     server.lxc("start", name)
     over = threading.Event()
     seen: list[tuple[int, str]] = []
@@ -272,10 +272,8 @@ _LOCKSTEP = f"i=0; while :; do i=$((i + 1)); for place in {' '.join(_PLACES)}; d
 
 @pytest.mark.parametrize("megabytes", [0, 400], ids=["small", "large"])
 @pytest.mark.parametrize("what", ["snapshot", "copy"])
-def test_what_a_running_container_writes_in_lockstep_is_copied_so(
-    server: Daemon, name: str, what: str, megabytes: int
-) -> None:
-    """A small container stands still for all of the copy, a large one for its end."""
+def test_copy_of_running_container_is_point_in_time(server: Daemon, name: str, what: str, megabytes: int) -> None:
+    """A small container is frozen for the whole copy, a large one only for the last pass."""
     server.lxc("start", name)
     server.lxc("exec", "-T", name, "--", "dd", "if=/dev/zero", "of=/root/ballast", "bs=1M", f"count={megabytes}")
     server.lxc("exec", "-T", name, "--", "sh", "-c", f"({_LOCKSTEP}) >/dev/null 2>&1 &")
@@ -295,5 +293,5 @@ def test_what_a_running_container_writes_in_lockstep_is_copied_so(
         assert sorted(counts, reverse=True) == counts
         assert (
             counts[0] - counts[-1] <= 1 and len(counts) >= len(_PLACES) - 1
-        )  # One may have been emptied, to be written next.
+        )  # One file may be truncated and not yet rewritten.
     assert server.get(f"/1.0/containers/{name}")["status"] == "Running"

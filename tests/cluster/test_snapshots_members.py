@@ -1,4 +1,4 @@
-"""Snapshots, copies, backups and publishing through members that do not hold the container."""
+"""Snapshots, copies and backups through other members, and crash recovery of restores."""
 
 import os
 import shutil
@@ -23,7 +23,7 @@ HEADERS = {"Content-Type": "application/octet-stream"}
 
 @pytest.fixture
 def name(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[str]:
-    """The name of an empty container on the second member, whose file `/mark` says `first`."""
+    """An empty container on the second member, whose `/mark` contains `first`."""
     made = request.node.name.removeprefix("test_").replace("_", "-")[:50].rstrip("-")
     cluster[1].post("/1.0/containers?target=m2", {"name": made, "source": {"type": "none"}})
     cluster[3].ask("POST", f"/1.0/containers/{made}/files?path=/mark", b"first")
@@ -33,7 +33,7 @@ def name(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[str]:
 
 
 def mark(cluster: Cluster, name: str) -> str:
-    """What the mark of a container says, through the first member."""
+    """Read the container's marker file through the first member."""
     return cluster[1].request("GET", f"/1.0/containers/{name}/files?path=/mark")[2].decode()
 
 
@@ -55,7 +55,7 @@ def test_snapshots_through_any_member(cluster: Cluster, name: str) -> None:
         third.put(f"/1.0/containers/{name}-copy", {"restore": "after"})
 
 
-def test_copies_are_made_where_their_source_is(cluster: Cluster, name: str) -> None:
+def test_copy_is_placed_on_source_member(cluster: Cluster, name: str) -> None:
     cluster[1].lxc("snapshot", name, "before")
     done = cluster[3].post("/1.0/containers", {"name": f"{name}-copy", "source": {"type": "copy", "source": name}})
     assert done["description"] == "Creating container"
@@ -64,7 +64,7 @@ def test_copies_are_made_where_their_source_is(cluster: Cluster, name: str) -> N
     assert mark(cluster, f"{name}-copy") == "first"
 
 
-def test_a_snapshot_is_published_through_any_member(cluster: Cluster, name: str) -> None:
+def test_snapshot_is_published_through_any_member(cluster: Cluster, name: str) -> None:
     cluster[1].lxc("snapshot", name, "before")
     done = cluster[3].post("/1.0/images", {"source": {"type": "snapshot", "name": f"{name}/before"}})
     fingerprint = done["metadata"]["fingerprint"]
@@ -93,7 +93,7 @@ def test_backups_through_any_member(cluster: Cluster, name: str) -> None:
 
 
 def _die_in_a_restore(member: Daemon, name: str) -> None:
-    """Leaves the note of a daemon that has begun to restore the only snapshot of a container."""
+    """Kill a member and write the intent record of a restore of the container's only snapshot."""
     member.get(f"/1.0/containers/{name}")
     member.kill()
     view = View(recovery.read(member.directory / "raft").state)
@@ -102,7 +102,7 @@ def _die_in_a_restore(member: Daemon, name: str) -> None:
     Notes(member.directory / "notes").put(SNAPSHOTS, id, SnapshotWork("restore", container, runs=True))
 
 
-def test_a_failed_restore_is_not_repeated_over_newer_files(cluster: Cluster, name: str) -> None:
+def test_failed_restore_is_not_repeated_over_newer_files(cluster: Cluster, name: str) -> None:
     member = cluster[2]
     member.lxc("snapshot", name, "before")
     member.patch(f"/1.0/containers/{name}", {"description": "after the snapshot"})
@@ -117,8 +117,8 @@ def test_a_failed_restore_is_not_repeated_over_newer_files(cluster: Cluster, nam
     assert mark(cluster, name) == "the work of weeks"
 
 
-def test_a_restore_that_filled_the_disk_is_not_repeated(cluster: Cluster, name: str) -> None:
-    """There is room for the note that it begins, and none for the one that the files are back."""
+def test_restore_that_filled_disk_is_not_repeated(cluster: Cluster, name: str) -> None:
+    """The first intent record fits on the disk, but its update after the files are restored does not."""
     member, notes = cluster[2], f"notes/{SNAPSHOTS}"
     member.lxc("snapshot", name, "before")
     (member.directory / notes).mkdir(parents=True, exist_ok=True)
@@ -135,8 +135,8 @@ def test_a_restore_that_filled_the_disk_is_not_repeated(cluster: Cluster, name: 
     assert mark(cluster, name) == "the work of weeks"
 
 
-def test_no_restore_is_left_for_a_later_daemon_by_an_error_of_the_host(cluster: Cluster, name: str) -> None:
-    """Btrfs raises one where it cannot rename. Here a note cannot be removed after the files are back."""
+def test_restore_is_not_repeated_after_host_error(cluster: Cluster, name: str) -> None:
+    """Here an intent record cannot be removed after the files are restored. A btrfs rename can fail too."""
     member = cluster[2]
     member.lxc("snapshot", name, "before")
     _die_in_a_restore(member, name)
@@ -150,8 +150,8 @@ def test_no_restore_is_left_for_a_later_daemon_by_an_error_of_the_host(cluster: 
     assert mark(cluster, name) == "the work of weeks"
 
 
-def test_no_restore_is_left_for_a_later_daemon_by_a_rename_that_fails(cluster: Cluster, name: str) -> None:
-    """The link to the snapshots of another container cannot be made. All notes after that one were passed over."""
+def test_failed_rename_recovery_does_not_defer_restore(cluster: Cluster, name: str) -> None:
+    """Regression: a failure in one container's recovery must not skip the later intent records."""
     member, names = cluster[2], (name, f"{name}-copy")
     member.lxc("snapshot", name, "before")
     member.lxc("copy", *names)
@@ -171,8 +171,8 @@ def test_no_restore_is_left_for_a_later_daemon_by_a_rename_that_fails(cluster: C
     assert mark(cluster, owners[second[1]]) == "the work of weeks"
 
 
-def test_no_shift_is_finished_for_another_member(cluster: Cluster, name: str) -> None:
-    """The note would stay, and the owners would be shifted by it when the container comes back."""
+def test_shift_record_of_other_members_container_is_dropped(cluster: Cluster, name: str) -> None:
+    """Otherwise it would shift the ownership when the container moves back."""
     former = cluster[3]
     former.get(f"/1.0/containers/{name}")
     former.kill()
@@ -183,8 +183,8 @@ def test_no_shift_is_finished_for_another_member(cluster: Cluster, name: str) ->
     assert notes.names(SHIFTS) == []
 
 
-def test_no_restore_is_finished_for_another_member(cluster: Cluster, name: str) -> None:
-    """On Ceph a container is taken over from a member that has died. Here its files are put where it would see them."""
+def test_restore_of_other_members_container_is_not_completed(cluster: Cluster, name: str) -> None:
+    """On Ceph a dead member's container can be taken over. Copied files simulate the shared pool."""
     former, path = cluster[3], f"/1.0/containers/{name}"
     former.lxc("snapshot", name, "before")
     former.patch(path, {"description": "after the snapshot"})

@@ -1,4 +1,4 @@
-"""A member that is stopped in the middle (SIGSTOP): its connections stay open and say nothing, the others answer."""
+"""A member suspended with SIGSTOP, whose connections stay open, does not block the others."""
 
 import signal
 import time
@@ -29,7 +29,7 @@ def container(cluster: Cluster, image: bytes) -> Iterator[str]:
 
 @pytest.fixture
 def stopped(cluster: Cluster, container: str) -> Iterator[float]:
-    """When the third member was stopped, after the first had used a connection to it."""
+    """Suspend the third member while the first has a connection to it, and yield the time."""
     cluster[1].get(STATE)
     cluster[3].signal(signal.SIGSTOP)
     yield time.monotonic()
@@ -43,9 +43,9 @@ def timed(function: Callable[[], Any]) -> tuple[float, Any]:
     return time.monotonic() - began, answer
 
 
-def test_a_request_to_it_fails_soon_and_says_what_to_do(cluster: Cluster, stopped: float) -> None:
+def test_request_to_hung_member_fails_fast_with_remedy(cluster: Cluster, stopped: float) -> None:
     began = time.monotonic()
-    with pytest.raises(ApiError, match="m3.*start it, or mend its network"):
+    with pytest.raises(ApiError, match="m3.*start it, or check its network"):
         cluster[1].get(STATE)
     assert time.monotonic() - began < 5
     began = time.monotonic()
@@ -55,7 +55,7 @@ def test_a_request_to_it_fails_soon_and_says_what_to_do(cluster: Cluster, stoppe
 
 
 @pytest.mark.extension("container_full")
-def test_lists_answer_soon_and_show_its_containers_as_error(cluster: Cluster, stopped: float) -> None:
+def test_list_is_fast_and_shows_hung_members_containers_as_error(cluster: Cluster, stopped: float) -> None:
     for depth in (1, 2, 2, 1):
         seconds, found = timed(lambda depth=depth: cluster[1].get(f"/1.0/containers?recursion={depth}"))
         assert seconds < 2.5

@@ -1,4 +1,4 @@
-"""Storage pools and custom volumes through real daemons (spec/rest.md 9, spec/storage.md)."""
+"""Storage pools on a standalone server and in a cluster."""
 
 import os
 import shutil
@@ -39,14 +39,14 @@ POOLS = "/1.0/storage-pools"
         ({"name": "p", "driver": "dir", "config": {"source": "x"}}, 500, 'invalid "source" property'),
     ],
 )
-def test_a_wrong_pool_is_refused_with_lxds_words(server: Daemon, body: object, code: int, words: str) -> None:
+def test_invalid_pool_fails_with_lxd_error_message(server: Daemon, body: object, code: int, words: str) -> None:
     with pytest.raises(ApiError, match=r".") as refused:
         server.post(POOLS, body)
     assert (refused.value.code, str(refused.value)[: len(words)]) == (code, words)
     assert server.get(POOLS) == [f"{POOLS}/default"]
 
 
-def test_a_pool_lives_in_a_directory_of_the_client(server: Daemon, directory: Path) -> None:
+def test_dir_pool_uses_given_source(server: Daemon, directory: Path) -> None:
     source = directory / "elsewhere"
     server.post(POOLS, {"name": "p1", "driver": "dir", "config": {"source": str(source)}})
     assert server.get(f"{POOLS}/p1")["config"] == {"source": str(source), "volatile.initial_source": str(source)}
@@ -61,11 +61,11 @@ def test_a_pool_lives_in_a_directory_of_the_client(server: Daemon, directory: Pa
     assert not source.exists()
 
 
-def test_a_pool_elsewhere_is_in_use_again_after_a_restart(server: Daemon, directory: Path) -> None:
+def test_dir_pool_source_is_remounted_after_restart(server: Daemon, directory: Path) -> None:
     source = directory / "remounted"
     server.post(POOLS, {"name": "p5", "driver": "dir", "config": {"source": str(source)}})
     server.post(f"{POOLS}/p5/volumes/custom", {"name": "v1"})
-    server.kill()  # with the daemon goes its mount namespace, and the pool's bind mount
+    server.kill()  # This drops the mount namespace and the pool's bind mount.
     server.start().wait_ready()
     server.post(f"{POOLS}/p5/volumes/custom", {"name": "v2"})
     assert {path.name for path in (source / "custom").iterdir()} == {"default_v1", "default_v2"}
@@ -74,7 +74,7 @@ def test_a_pool_elsewhere_is_in_use_again_after_a_restart(server: Daemon, direct
     server.delete(f"{POOLS}/p5")
 
 
-def test_a_directory_with_data_is_neither_taken_nor_removed(server: Daemon, directory: Path) -> None:
+def test_non_empty_source_is_neither_used_nor_deleted(server: Daemon, directory: Path) -> None:
     source = directory / "precious"
     source.mkdir()
     (source / "file").write_text("x")
@@ -84,7 +84,7 @@ def test_a_directory_with_data_is_neither_taken_nor_removed(server: Daemon, dire
     assert (source / "file").read_text() == "x"
 
 
-def test_only_what_may_change_changes(server: Daemon) -> None:
+def test_only_mutable_pool_keys_can_change(server: Daemon) -> None:
     status, headers, _body = server.request("GET", f"{POOLS}/default")
     assert status == 200
     server.patch(f"{POOLS}/default", {"config": {"rsync.bwlimit": "100", "user.note": "x"}})
@@ -100,7 +100,7 @@ def test_only_what_may_change_changes(server: Daemon) -> None:
 
 
 @pytest.mark.extension("storage_rsync_bwlimit")
-def test_the_rate_of_copies_follows_the_pools_limit(server: Daemon) -> None:
+def test_rsync_bwlimit_limits_copies(server: Daemon) -> None:
     devices = {"root": {"type": "disk", "path": "/", "pool": "slow"}}
     server.post(POOLS, {"name": "slow", "driver": "dir", "config": {"rsync.bwlimit": "1MB"}})
     server.post("/1.0/containers", {"name": "big", "source": {"type": "none"}, "devices": devices})
@@ -125,7 +125,7 @@ def test_the_rate_of_copies_follows_the_pools_limit(server: Daemon) -> None:
         server.delete(f"{POOLS}/slow")
 
 
-def test_a_pool_that_a_profile_names_stays(server: Daemon) -> None:
+def test_pool_used_by_profile_cannot_be_deleted(server: Daemon) -> None:
     server.post(POOLS, {"name": "p3", "driver": "dir"})
     disk = {"type": "disk", "path": "/mnt", "source": "v", "pool": "p3"}
     server.post("/1.0/profiles", {"name": "uses-p3", "devices": {"data": disk}})
@@ -136,7 +136,7 @@ def test_a_pool_that_a_profile_names_stays(server: Daemon) -> None:
     server.delete(f"{POOLS}/p3")
 
 
-def test_data_that_no_document_speaks_of_is_listed_and_kept(server: Daemon) -> None:
+def test_orphaned_data_is_listed_and_kept(server: Daemon) -> None:
     server.post(f"{POOLS}/default/volumes/custom", {"name": "known"})
     stray = server.directory / "storage-pools/default/custom/default_stray"
     stray.mkdir()
@@ -145,11 +145,11 @@ def test_data_that_no_document_speaks_of_is_listed_and_kept(server: Daemon) -> N
     lost = server.directory / "images" / ("0" * 64)
     lost.write_text("x")
     said, status = server.command("cluster", "status").stdout.decode(), server.get("/internal/cluster/status")
-    assert f"unknown data (lxd-node adopt, lxd-node forget): {stray}" in said and str(lost) in said
+    assert f"(see lxd-node adopt and lxd-node forget): {stray}" in said and str(lost) in said
     assert (status["unknown"], status["unknown_images"]) == ([str(stray)], [str(lost)])
     server.kill()
     server.start().wait_ready()
-    with pytest.raises(ApiError, match="exists already; it is not taken over"):
+    with pytest.raises(ApiError, match="exists already but has no database record"):
         server.post(f"{POOLS}/default/volumes/custom", {"name": "stray"})
     assert (stray / "file").read_text() == "x" and lost.exists()
     shutil.rmtree(stray)
@@ -158,7 +158,7 @@ def test_data_that_no_document_speaks_of_is_listed_and_kept(server: Daemon) -> N
     assert server.get("/internal/cluster/status")["unknown"] == []
 
 
-def test_the_client_drives_pools_and_volumes(server: Daemon) -> None:
+def test_lxc_manages_pools_and_volumes(server: Daemon) -> None:
     server.lxc("storage", "create", "p4", "dir", "user.a=b")
     server.lxc("storage", "volume", "create", "p4", "v1")
     assert b"v1" in server.lxc("storage", "volume", "list", "p4").stdout
@@ -175,7 +175,7 @@ def test_the_client_drives_pools_and_volumes(server: Daemon) -> None:
 # In a cluster.
 
 
-def test_a_pool_is_made_on_every_member_in_one_step(cluster: Cluster) -> None:
+def test_pool_is_created_on_all_members_in_one_request(cluster: Cluster) -> None:
     cluster[2].post(POOLS, {"name": "one", "driver": "dir"})
     for member in cluster.members:
         assert (member.directory / "storage-pools/one").is_dir()
@@ -192,7 +192,7 @@ def test_a_pool_is_made_on_every_member_in_one_step(cluster: Cluster) -> None:
 
 
 @pytest.mark.extension("storage_volatile_initial_source")
-def test_a_pool_is_defined_member_by_member_and_then_made(cluster: Cluster, directory: Path) -> None:
+def test_pool_is_defined_per_member_and_then_created(cluster: Cluster, directory: Path) -> None:
     def define(target: str, **config: str) -> None:
         cluster[1].post(f"{POOLS}?target={target}", {"name": "two", "driver": "dir", "config": config})
 
@@ -222,7 +222,7 @@ def test_a_pool_is_defined_member_by_member_and_then_made(cluster: Cluster, dire
     assert not (directory / "two-on-m2").exists()
 
 
-def test_a_member_that_fails_is_named_and_nothing_stays(cluster: Cluster) -> None:
+def test_failing_member_is_named_and_pool_is_rolled_back(cluster: Cluster) -> None:
     blocked = cluster[2].directory / "storage-pools/three"
     blocked.mkdir(parents=True)
     (blocked / "file").write_text("x")
@@ -237,7 +237,7 @@ def test_a_member_that_fails_is_named_and_nothing_stays(cluster: Cluster) -> Non
 
 
 def _plant(cluster: Cluster, pool: str) -> Path:
-    """Makes a pool, and a volume in it on m3 that no document knows; returns a file in that."""
+    """Create a pool with an orphaned volume on m3 and return a file in that volume."""
     cluster[1].post(POOLS, {"name": pool, "driver": "dir"})
     file = cluster[3].directory / "storage-pools" / pool / "custom/stray/file"
     file.parent.mkdir(parents=True)
@@ -245,10 +245,10 @@ def _plant(cluster: Cluster, pool: str) -> Path:
     return file
 
 
-def test_a_pool_with_unknown_data_is_not_deleted(cluster: Cluster) -> None:
+def test_pool_with_orphaned_volume_cannot_be_deleted(cluster: Cluster) -> None:
     file = _plant(cluster, "holds")
     for asked in (1, 3):
-        with pytest.raises(ApiError, match=r"data that no document knows on m3: .*custom/stray.* forget"):
+        with pytest.raises(ApiError, match=r"volumes with no database record on m3: .*custom/stray.* forget"):
             cluster[asked].delete(f"{POOLS}/holds")
     assert file.exists()
     cluster[3].command("forget", "--yes", "holds/custom/stray")
@@ -256,12 +256,12 @@ def test_a_pool_with_unknown_data_is_not_deleted(cluster: Cluster) -> None:
     assert not _on(cluster, "holds", 3)
 
 
-def test_a_member_that_was_away_keeps_unknown_data_of_a_pool_that_was_deleted(cluster: Cluster) -> None:
+def test_offline_member_keeps_orphans_of_deleted_pool(cluster: Cluster) -> None:
     file = _plant(cluster, "keeps")
     cluster[3].kill()
     within(10, "the others go on", lambda: cluster[1].delete(f"{POOLS}/keeps") or True)
     cluster[3].start().wait_ready()
-    within(10, "m3 says so", lambda: "a storage pool stays on the disk" in cluster[3].output())
+    within(10, "m3 says so", lambda: "keeping storage pool data on disk" in cluster[3].output())
     assert file.exists()
 
 
@@ -269,7 +269,7 @@ def _on(cluster: Cluster, pool: str, number: int) -> bool:
     return (cluster[number].directory / "storage-pools" / pool).exists()
 
 
-def test_a_member_that_was_away_has_what_was_made_and_loses_what_was_deleted(cluster: Cluster) -> None:
+def test_offline_member_catches_up_on_pools(cluster: Cluster) -> None:
     cluster[1].post(POOLS, {"name": "old", "driver": "dir"})
     cluster[3].kill()
     within(10, "m3 is missed", lambda: cluster[1].post(POOLS, {"name": "new", "driver": "dir"}) is None)
@@ -286,7 +286,7 @@ def test_a_member_that_was_away_has_what_was_made_and_loses_what_was_deleted(clu
 
 
 @pytest.mark.slow
-def test_what_a_dead_member_had_begun_is_finished(cluster: Cluster) -> None:
+def test_leader_finishes_pool_creation_of_dead_member(cluster: Cluster) -> None:
     within(10, "all three vote", lambda: _voters(cluster) == 3)
     cluster[3].signal(signal.SIGSTOP)
     asked = threading.Thread(target=_ask_in_vain, args=(cluster[2],))

@@ -1,4 +1,4 @@
-"""Custom volumes and those of containers, through real daemons (spec/storage.md 5)."""
+"""Custom volumes and container volumes."""
 
 from typing import Any
 from urllib.parse import quote
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 POOLS = "/1.0/storage-pools"
 
 
-def test_a_volume_is_made_copied_renamed_and_removed(server: Daemon) -> None:
+def test_volume_is_created_copied_renamed_and_deleted(server: Daemon) -> None:
     volumes = f"{POOLS}/default/volumes"
     server.post(f"{volumes}/custom", {"name": "v1", "description": "first", "config": {"user.a": "b"}})
     with pytest.raises(ApiError, match="a storage volume of type custom does already exist"):
@@ -44,13 +44,13 @@ def test_a_volume_is_made_copied_renamed_and_removed(server: Daemon) -> None:
         ({"name": "v", "type": "custom", "config": {"size": "1GB"}}, "the key size cannot be used with dir"),
     ],
 )
-def test_a_wrong_volume_is_refused_with_lxds_words(server: Daemon, body: object, words: str) -> None:
+def test_invalid_volume_fails_with_lxd_error_message(server: Daemon, body: object, words: str) -> None:
     with pytest.raises(ApiError, match=words):
         server.post(f"{POOLS}/default/volumes", body)
     assert server.get(f"{POOLS}/default/volumes") == []
 
 
-def test_a_volume_in_use_stays(server: Daemon) -> None:
+def test_volume_in_use_cannot_be_deleted(server: Daemon) -> None:
     server.post(f"{POOLS}/default/volumes/custom", {"name": "used"})
     disk = {"type": "disk", "path": "/mnt", "source": "custom/used", "pool": "default"}
     server.post("/1.0/profiles", {"name": "uses", "devices": {"data": disk}})
@@ -63,7 +63,7 @@ def test_a_volume_in_use_stays(server: Daemon) -> None:
 
 
 @pytest.mark.extension("storage_api_local_volume_handling")
-def test_a_volume_is_copied_and_moved_between_pools(cluster: Cluster) -> None:
+def test_volume_is_copied_and_moved_between_pools(cluster: Cluster) -> None:
     cluster[1].post(POOLS, {"name": "far", "driver": "dir"})
     volumes, far = f"{POOLS}/default/volumes", f"{POOLS}/far/volumes"
     cluster[1].post(f"{volumes}/custom?target=m2", {"name": "data", "description": "d"})
@@ -84,8 +84,8 @@ def test_a_volume_is_copied_and_moved_between_pools(cluster: Cluster) -> None:
     cluster[1].delete(f"{POOLS}/far")
 
 
-def test_a_copy_leaves_out_what_its_pool_does_not_take(cluster: Cluster) -> None:
-    """`lxc` asks for all keys that the source has."""
+def test_copy_drops_keys_unsupported_by_target_pool(cluster: Cluster) -> None:
+    """`lxc` sends all keys of the source."""
     for driver in ("btrfs", "dir"):
         cluster[1].post(POOLS, {"name": driver, "driver": driver})
     cluster[1].post(f"{POOLS}/btrfs/volumes/custom?target=m2", {"name": "small", "config": {"size": "20MB"}})
@@ -100,7 +100,7 @@ def test_a_copy_leaves_out_what_its_pool_does_not_take(cluster: Cluster) -> None
 
 
 @pytest.mark.extension("storage_api_volume_rename")
-def test_volumes_belong_to_members(cluster: Cluster) -> None:
+def test_volume_names_are_per_member(cluster: Cluster) -> None:
     volumes = f"{POOLS}/default/volumes"
     cluster[1].post(f"{volumes}/custom?target=m2", {"name": "v1"})
     assert (cluster[2].directory / "storage-pools/default/custom/default_v1").is_dir()
@@ -108,7 +108,7 @@ def test_volumes_belong_to_members(cluster: Cluster) -> None:
     assert cluster[1].get(f"{volumes}/custom") == []
     assert cluster[1].get(volumes) == [f"{volumes}/custom/v1"]
     cluster[1].post(f"{volumes}/custom", {"name": "v1"})
-    with pytest.raises(ApiError, match="more than one node has a volume named v1: say which with --target"):
+    with pytest.raises(ApiError, match="more than one node has a volume named v1: select one with --target"):
         cluster[3].get(f"{volumes}/custom/v1")
     cluster[3].post(f"{volumes}/custom/v1?target=m2", {"name": "v2"})
     assert cluster[1].get(f"{volumes}/custom/v2")["location"] == "m2"
@@ -117,7 +117,7 @@ def test_volumes_belong_to_members(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["", "custom/"])
-def test_devices_follow_a_volume_that_is_renamed(cluster: Cluster, prefix: str) -> None:
+def test_devices_follow_renamed_volume(cluster: Cluster, prefix: str) -> None:
     first, volumes = cluster[1], f"{POOLS}/default/volumes/custom"
     users = ("/1.0/containers/user", "/1.0/profiles/user")
     devices = {"data": {"type": "disk", "path": "/srv", "source": f"{prefix}old", "pool": "default"}}
@@ -135,7 +135,7 @@ def test_devices_follow_a_volume_that_is_renamed(cluster: Cluster, prefix: str) 
 
 
 @pytest.mark.extension("storage")
-def test_a_volume_is_mounted_in_containers(cluster: Cluster, image: bytes) -> None:
+def test_volume_is_shared_between_containers(cluster: Cluster, image: bytes) -> None:
     fingerprint = cluster[1].ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
     volumes = f"{POOLS}/default/volumes/custom"
     cluster[1].post(f"{volumes}?target=m2", {"name": "shared"})
@@ -160,10 +160,10 @@ def test_a_volume_is_mounted_in_containers(cluster: Cluster, image: bytes) -> No
 
 
 @pytest.mark.extension("storage")
-def test_the_volume_of_a_container_has_keys(cluster: Cluster) -> None:
+def test_container_volume_has_its_own_config(cluster: Cluster) -> None:
     cluster[1].post("/1.0/containers?target=m2", {"name": "keyed", "source": {"type": "none"}})
     volume = f"{POOLS}/default/volumes/container/keyed"
-    assert cluster[3].get(f"{POOLS}/default/volumes") == [volume]  # It had named a URL that there is not.
+    assert cluster[3].get(f"{POOLS}/default/volumes") == [volume]  # The listed URL must exist.
     cluster[3].lxc("storage", "volume", "set", "default", "container/keyed", "user.a", "b")
     cluster[3].put(volume, {"config": {"user.a": "b"}, "description": "d"})
     cluster[1].patch(volume, {"config": {"user.c": "d"}})

@@ -1,4 +1,4 @@
-"""Stores that are damaged or lost, disks that are full: a member says so, helps itself, and nobody repairs by hand."""
+"""A member reports a corrupt or lost database or a full disk, and recovers without manual repair."""
 
 import os
 import random
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 
 def damage(member: Daemon, kind: str) -> None:
-    """Flips one bit in the newest file of a kind of a stopped member."""
+    """Flip one bit in a stopped member's newest Raft file of the given kind."""
     path = max((member.directory / "raft").glob(f"{kind}-*"))
     data = bytearray(path.read_bytes())
     data[random.Random(7).randrange(len(data))] ^= 4
@@ -36,16 +36,16 @@ def voters(member: Daemon) -> set[str]:
 
 
 def comes_back(cluster: Cluster, member: Daemon) -> None:
-    """A member that was started on no good store is a voter again, with the state of the others."""
+    """Start a member without a valid database and check that it resyncs and votes again."""
     other = next(one for one in cluster.members if one is not member)
     member.start().wait_ready(20)
-    assert "the store is damaged: fetching it from the other members" in member.output()
+    assert "the database is damaged: resynchronizing from the other members" in member.output()
     within(10, "all three vote again", lambda: voters(other) == {"m1", "m2", "m3"})
     other.post("/1.0/profiles", {"name": f"after-{random.randrange(10**9)}"})
     within(5, "all have one state", lambda: len(digests(cluster)) == 1)
 
 
-def test_a_member_with_a_flipped_bit_fetches_its_state_from_the_others(cluster: Cluster) -> None:
+def test_member_resyncs_after_bit_flip(cluster: Cluster) -> None:
     within(10, "all three vote", lambda: voters(cluster[1]) == {"m1", "m2", "m3"})
     follower = next(member for member in cluster.members if member is not cluster.leader())
     follower.kill()
@@ -55,8 +55,8 @@ def test_a_member_with_a_flipped_bit_fetches_its_state_from_the_others(cluster: 
 
 
 @pytest.mark.parametrize("kind", ["journal", "snapshot"])
-def test_a_member_whose_disk_has_a_bad_sector_fetches_its_state_from_the_others(cluster: Cluster, kind: str) -> None:
-    """Most of what rots on a disk is found by the disk: it gives an error, and no wrong bit."""
+def test_member_resyncs_after_read_error(cluster: Cluster, kind: str) -> None:
+    """Most disk corruption shows as an I/O error, not as wrong data."""
     within(10, "all three vote", lambda: voters(cluster[1]) == {"m1", "m2", "m3"})
     follower = next(member for member in cluster.members if member is not cluster.leader())
     follower.kill()
@@ -65,7 +65,7 @@ def test_a_member_whose_disk_has_a_bad_sector_fetches_its_state_from_the_others(
     comes_back(cluster, follower)
 
 
-def test_the_leader_without_its_store_fetches_it_from_the_next_one(cluster: Cluster) -> None:
+def test_leader_resyncs_after_losing_database(cluster: Cluster) -> None:
     within(10, "all three vote", lambda: voters(cluster[1]) == {"m1", "m2", "m3"})
     leader = cluster.leader()
     leader.kill()
@@ -75,7 +75,7 @@ def test_the_leader_without_its_store_fetches_it_from_the_next_one(cluster: Clus
 
 @pytest.fixture
 def small(directory: Path) -> Iterator[Daemon]:
-    """A server whose state directory has room for 32 MiB."""
+    """A server whose state directory is a 32 MiB file system."""
     daemon = Daemon(directory / "small")
     daemon.directory.mkdir(mode=0o711, exist_ok=True)
     run("mount", "-t", "tmpfs", "-o", "size=32m", "chaos", str(daemon.directory))
@@ -87,7 +87,7 @@ def small(directory: Path) -> Iterator[Daemon]:
 
 
 def fill(member: Daemon) -> Path:
-    """Leaves no room on a member's disk."""
+    """Fill a member's disk and return the filler file."""
     path = member.directory / "ballast"
     with open(path, "wb", buffering=0) as file, suppress(OSError):
         while True:
@@ -98,15 +98,15 @@ def fill(member: Daemon) -> Path:
     return path
 
 
-def test_a_full_disk_makes_a_server_read_only_until_there_is_room(small: Daemon) -> None:
+def test_server_is_read_only_while_disk_is_full(small: Daemon) -> None:
     small.post("/1.0/profiles", {"name": "before"})
     ballast = fill(small)
     with pytest.raises(ApiError) as first:
-        for number in range(1000):  # what the file system still had in the last block of the journal
+        for number in range(1000):  # Use up the last block of the Raft log.
             small.post("/1.0/profiles", {"name": f"last{number}"})
     assert first.value.code == 503
     started = time.monotonic()
-    with pytest.raises(ApiError, match="disk of this member is full: it is read-only until there is room") as refused:
+    with pytest.raises(ApiError, match="disk of this member is full: it is read-only until space is freed") as refused:
         small.post("/1.0/profiles", {"name": "refused"})
     assert refused.value.code == 503 and time.monotonic() - started < 1
     assert "/1.0/profiles/before" in small.get("/1.0/profiles")
@@ -118,7 +118,7 @@ def test_a_full_disk_makes_a_server_read_only_until_there_is_room(small: Daemon)
     assert {"before", "after"} <= names and "refused" not in names
 
 
-def test_a_launch_on_a_full_disk_leaves_nothing(small: Daemon, image: bytes) -> None:
+def test_launch_on_full_disk_leaves_nothing(small: Daemon, image: bytes) -> None:
     small.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
     small.put("/1.0/profiles/default", {"devices": {"root": {"type": "disk", "path": "/", "pool": "default"}}})
     fingerprint = small.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
@@ -133,7 +133,7 @@ def test_a_launch_on_a_full_disk_leaves_nothing(small: Daemon, image: bytes) -> 
     assert not any((small.directory / "storage-pools/default/containers").iterdir())
 
 
-def test_a_container_that_ends_on_a_full_disk_does_not_end_the_daemon(small: Daemon, image: bytes) -> None:
+def test_container_exit_on_full_disk_does_not_crash_daemon(small: Daemon, image: bytes) -> None:
     small.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
     small.put("/1.0/profiles/default", {"devices": {"root": {"type": "disk", "path": "/", "pool": "default"}}})
     fingerprint = small.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"]
@@ -142,7 +142,7 @@ def test_a_container_that_ends_on_a_full_disk_does_not_end_the_daemon(small: Dae
     ballast = fill(small)
     os.kill(small.get(state)["pid"], signal.SIGKILL)
     within(10, "it has ended", lambda: small.get(state)["status"] == "Stopped")
-    time.sleep(1)  # The report of it fails, and its note.
+    time.sleep(1)  # Both the state report and its local state file fail meanwhile.
     assert small.process is not None and small.process.poll() is None
     ballast.unlink()
     within(10, "its end is reported", lambda: small.get("/1.0/containers/c1")["status"] == "Stopped")
@@ -160,10 +160,10 @@ def write(self, batch, write=Segments.write):
 Segments.write = write
 cli.main()
 """
-"""As on btrfs. On tmpfs the last page of the journal has room for some starts."""
+"""A daemon whose log writes fail at once, as on btrfs. On tmpfs the last page fits a few more."""
 
 
-def test_a_server_starts_on_a_full_disk_with_all_that_it_has_acknowledged(small: Daemon, image: bytes) -> None:
+def test_server_starts_on_full_disk_with_all_acknowledged_writes(small: Daemon, image: bytes) -> None:
     small.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
     small.put("/1.0/profiles/default", {"devices": {"root": {"type": "disk", "path": "/", "pool": "default"}}})
     small.lxc("launch", small.ask("POST", "/1.0/images", image)["metadata"]["fingerprint"], "c1")
@@ -178,14 +178,14 @@ def test_a_server_starts_on_a_full_disk_with_all_that_it_has_acknowledged(small:
     small.put("/1.0/containers/c1/state", {"action": "stop", "force": True})
     with pytest.raises(ApiError, match="disk of this member is full"):
         small.post("/1.0/profiles", {"name": "refused"})
-    assert b"no room for the store" in small.command("cluster", "status").stdout
-    within(5, "its log says so", lambda: "no room for the store" in small.output())
+    assert b"too full for the database" in small.command("cluster", "status").stdout
+    within(5, "its log says so", lambda: "no space left for the cluster database" in small.output())
     ballast.unlink()
     within(10, "its stop is reported", lambda: small.wait_ready().delete("/1.0/containers/c1"))
 
 
 def says_how_to_go_on(member: Daemon) -> None:
-    """A server whose store nobody else has ends, and starts again without it."""
+    """Corrupt the only copy of a database, check the daemon's advice, and follow it."""
     damage(member, "journal")
     member.start()
     assert member.process is not None
@@ -196,7 +196,7 @@ def says_how_to_go_on(member: Daemon) -> None:
 
 
 @pytest.mark.parametrize("clustered", [False, True], ids=["alone", "cluster-of-one"])
-def test_a_server_alone_says_how_to_go_on(directory: Path, clustered: bool) -> None:
+def test_sole_server_with_corrupt_database_logs_remedy(directory: Path, clustered: bool) -> None:
     alone = Daemon(directory / f"alone-{clustered}").start().wait_ready()
     try:
         if clustered:
@@ -209,8 +209,8 @@ def test_a_server_alone_says_how_to_go_on(directory: Path, clustered: bool) -> N
         alone.stop()
 
 
-def test_who_was_removed_and_lost_its_store_says_how_to_go_on(cluster: Cluster) -> None:
-    """The others have nothing for it: it had asked them for ever."""
+def test_removed_member_with_corrupt_database_logs_remedy(cluster: Cluster) -> None:
+    """Regression: it must not keep asking its former peers forever."""
     removed = next(member for member in cluster.members if member is not cluster.leader())
     other = next(member for member in cluster.members if member is not removed)
     removed.kill()

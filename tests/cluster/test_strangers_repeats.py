@@ -1,5 +1,4 @@
-"""A stranger fills one place of a request after the other with a few characters, over and over. Two parsers of
-libraries took the square of that length, in the event loop."""
+"""Repetitive input from an untrusted client must not cause quadratic parsing in the event loop."""
 
 import socket
 import ssl
@@ -17,9 +16,9 @@ from tests.harness.daemons import Cluster, Daemon
 __all__ = ["candid"]
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("candid")]
 LENGTH = 16_000
-"""Logins that are longer are not looked at."""
+"""Length of the payload. Longer login headers are not parsed."""
 MOST = 0.15
-"""Seconds of a processor: several times what any of these requests takes."""
+"""Limit in CPU seconds, several times what any of these requests needs."""
 REPEATS = (" ", "a", "1", "=", ",", ";", "/", "%", "[", '"', '\\"', "a.", "a=;", ", ", "&a=", ":", "-", "\xff")
 ENDS = ("\\", "\v")
 HEADERS = (
@@ -34,7 +33,7 @@ UPGRADE = (
 
 
 def places(text: str) -> Iterator[str]:
-    """Requests that have a text somewhere."""
+    """Yield requests that contain `text` in one position each."""
     for path in ("", "http://", "/1.0/images/aliases/", "/1.0/images/", "/1.0/images?filter=", "/1.0?target="):
         yield f"GET {path}{text} HTTP/1.1\r\nHost: a\r\n\r\n"
     yield f"GET /1.0 HTTP/1.1\r\nHost: {text}\r\n\r\n"
@@ -49,7 +48,7 @@ def places(text: str) -> Iterator[str]:
 
 
 def cost(member: Daemon, request: str) -> float:
-    """Seconds of a processor that the daemon takes until it answers, or hangs up."""
+    """Return the daemon's CPU time until it responds to a request or disconnects."""
     assert member.process is not None
     clock = ~member.process.pid << 3 | 2  # clock_getcpuclockid(3)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -66,9 +65,9 @@ def cost(member: Daemon, request: str) -> float:
         return time.clock_gettime(clock) - before
 
 
-def test_no_request_takes_long(cluster: Cluster) -> None:
+def test_repetitive_input_uses_little_cpu(cluster: Cluster) -> None:
     for repeat, end in product(REPEATS, ENDS):
         for request in places(repeat * (LENGTH // len(repeat)) + end):
-            # Once it may be an import, or the collection of garbage.
+            # One slow attempt may be an import or a garbage collection.
             assert any(cost(cluster[1], request) < MOST for _ in range(2)), request[:200]
     assert "Traceback" not in cluster[1].output()

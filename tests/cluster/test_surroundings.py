@@ -1,4 +1,4 @@
-"""A daemon that somebody started by hand, from a shell with habits of its own."""
+"""A daemon started from a shell with a restrictive umask."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ from tests.cluster.conftest import POOL, PREFIX
 from tests.harness.daemons import Cluster
 
 
-def test_containers_start_whatever_the_umask_of_who_started_the_daemon(directory: Path, image: bytes) -> None:
+def test_containers_do_not_inherit_daemon_umask(directory: Path, image: bytes) -> None:
     made = Cluster(directory / "u", 1, PREFIX + "u", "10.97.0")
     server = made[1]
     server.program = ["sh", "-c", 'umask 077; exec "$0" "$@"', *server.program]

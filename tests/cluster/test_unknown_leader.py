@@ -1,4 +1,4 @@
-"""A member that comes back to a cluster whose leader has joined while it was away."""
+"""A member returns to a cluster whose leader joined while the member was offline."""
 
 from collections.abc import Iterator
 from itertools import count
@@ -16,7 +16,7 @@ _NUMBERS = count()
 
 @pytest.fixture
 def four(directory: Path) -> Iterator[Cluster]:
-    """Three members, and a server that will join them."""
+    """Three members and a server to join them."""
     made = Cluster(directory / f"u{next(_NUMBERS)}", 4, PREFIX + "u")
     try:
         made.start()[1].found()
@@ -28,7 +28,7 @@ def four(directory: Path) -> Iterator[Cluster]:
 
 
 def let_lead(four: Cluster, new: Daemon) -> None:
-    """While the third member is away the fourth joins and comes to lead, and a profile is made."""
+    """While the third member is offline, join `new`, make it the leader and create a profile."""
     first = four[1]
     four.join(new)
     within(30, "the new one votes in its place", lambda: sorted(voters(first)) == ["m1", "m2", "m4"])
@@ -39,8 +39,8 @@ def let_lead(four: Cluster, new: Daemon) -> None:
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["new", "again"])
-def test_a_member_follows_a_leader_that_has_joined_while_it_was_away(four: Cluster, again: bool) -> None:
-    """`again`: it knows the leader's key as that of a member that was removed."""
+def test_member_follows_leader_that_joined_while_it_was_offline(four: Cluster, again: bool) -> None:
+    """With `again`, the member knows the leader's key as that of a removed member."""
     first, away, new = four[1], four[3], four[4]
     if again:
         four.join(new)
@@ -54,7 +54,7 @@ def test_a_member_follows_a_leader_that_has_joined_while_it_was_away(four: Clust
     within(20, "it catches up", lambda: "/1.0/profiles/meanwhile" in away.get("/1.0/profiles"))
 
 
-def test_a_member_follows_an_unknown_leader_though_those_that_it_knows_have_moved(four: Cluster) -> None:
+def test_member_follows_unknown_leader_after_peers_changed_address(four: Cluster) -> None:
     first, away, new = four[1], four[3], four[4]
     within(15, "all three vote", lambda: len(voters(first)) == 3)
     away.end()
@@ -65,8 +65,8 @@ def test_a_member_follows_an_unknown_leader_though_those_that_it_knows_have_move
     within(20, "it catches up", lambda: "/1.0/profiles/meanwhile" in away.get("/1.0/profiles"))
 
 
-def test_a_member_goes_on_while_an_unknown_leader_sends_it_a_snapshot(four: Cluster) -> None:
-    """For some seconds it has a leader that is none of its members."""
+def test_member_survives_snapshot_from_unknown_leader(four: Cluster) -> None:
+    """For several seconds its leader is not in its member list."""
     first, away, new = four[1], four[3], four[4]
     within(15, "all three vote", lambda: len(voters(first)) == 3)
     away.end()

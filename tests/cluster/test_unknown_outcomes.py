@@ -1,4 +1,4 @@
-"""Work on a host whose last change is on its way when the majority goes: files and documents agree afterwards."""
+"""Files and records agree after quorum is lost during the final transaction of a rename."""
 
 import json
 import signal
@@ -15,7 +15,7 @@ from tests.harness.daemons import Cluster, Daemon, UnixConnection, within
 pytestmark = pytest.mark.slow
 
 UNKNOWN = 5.5
-"""Seconds after which nobody waits for the outcome of a change any more."""
+"""Seconds after which a commit has timed out."""
 VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 _WAITING = """
 import os, trio
@@ -33,19 +33,19 @@ cli.main()
 
 @pytest.fixture
 def slowed(directory: Path) -> Iterator[Cluster]:
-    """Who has renamed a volume on its host waits while there is a file DIRECTORY.renamed."""
+    """Three members that pause after renaming a volume while the file DIRECTORY.renamed exists."""
     yield from three_running(_WAITING, directory, "w")
 
 
 def leading(cluster: Cluster) -> tuple[Daemon, list[Daemon]]:
-    """The leader of three voters, and the others."""
+    """Wait for three voters and return the leader and the followers."""
     members = "/1.0/cluster/members?recursion=1"
     within(10, "all three vote", lambda: all(one["database"] for one in cluster[1].get(members)))
     leader = cluster.leader()
     return leader, [member for member in cluster.members if member is not leader]
 
 
-def test_a_container_has_its_files_when_its_new_name_was_in_doubt(cluster: Cluster, cluster_fingerprint: str) -> None:
+def test_container_keeps_files_after_in_doubt_rename(cluster: Cluster, cluster_fingerprint: str) -> None:
     leader, others = leading(cluster)
     source = {"type": "image", "fingerprint": cluster_fingerprint}
     leader.post(f"/1.0/containers?target={leader.name}", {"name": "old", "source": source})
@@ -62,7 +62,7 @@ def test_a_container_has_its_files_when_its_new_name_was_in_doubt(cluster: Clust
     leader.lxc("delete", "--force", "new")
 
 
-def test_a_volume_has_its_files_when_the_daemon_died_before_its_new_name_was_known(slowed: Cluster) -> None:
+def test_volume_rename_is_rolled_back_after_crash_before_commit(slowed: Cluster) -> None:
     leader, others = leading(slowed)
     leader.post(VOLUMES, {"name": "old"})
     number = slowed.members.index(leader) + 1
@@ -74,7 +74,7 @@ def test_a_volume_has_its_files_when_the_daemon_died_before_its_new_name_was_kno
             within(5, "the files are moved", (leader.mounted / files / "default_new").exists)
             slowed.switch.cut(number)
             flag.unlink()
-            time.sleep(0.3)  # Its last change is on its way.
+            time.sleep(0.3)  # Let it propose the final transaction.
             leader.kill()
         within(10, "the others go on", lambda: slowed.leader() in others)
     finally:

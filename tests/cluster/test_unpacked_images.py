@@ -1,4 +1,4 @@
-"""Images that are unpacked once in a btrfs pool, and cloned from then on (spec/storage.md 5 and 6)."""
+"""Images are unpacked once into a volume on a btrfs pool and cloned from there."""
 
 import subprocess
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ VOLUMES = f"{POOL}/volumes"
 
 @pytest.fixture
 def large(pool: Daemon) -> Iterator[str]:
-    """The fingerprint of an image that takes some time to unpack."""
+    """Fingerprint of an image that is slow to unpack."""
     done = pool.ask("POST", "/1.0/images", unified(assemble(find_busybox(), padding=48)))
     fingerprint: str = done["metadata"]["fingerprint"]
     yield fingerprint
@@ -40,26 +40,26 @@ def _body(name: str, fingerprint: str) -> dict[str, Any]:
 
 
 def _on_host(server: Daemon, *command: str) -> str:
-    """What a command says in the pool's directory, where the server's mounts are."""
+    """Run a command in the pool's directory, in the server's mount namespace, and return its output."""
     assert server.process is not None
     enter = ["nsenter", "-t", str(server.process.pid), "--mount", "env", "-C", f"{server.directory}/storage-pools/fast"]
     return subprocess.run([*enter, *command], capture_output=True, text=True).stdout
 
 
-def test_twenty_at_once_unpack_their_image_once(pool: Daemon, large: str) -> None:
+def test_concurrent_creates_unpack_image_once(pool: Daemon, large: str) -> None:
     names = [f"c{number}" for number in range(20)]
     with ThreadPoolExecutor(len(names)) as clients:
         list(clients.map(lambda name: pool.post("/1.0/containers", _body(name, large)), names))
     files = [f"{place}/rootfs/var/padding" for place in (f"images/{large}", *(f"containers/{one}" for one in names))]
     made = _on_host(pool, "stat", "--format=%z", *files).splitlines()
-    assert len(made) == 21 and len(set(made)) == 1  # A clone has the time at which the file was written.
+    assert len(made) == 21 and len(set(made)) == 1  # A clone keeps the file's ctime.
     pool.put("/1.0/containers/c7/state", {"action": "start"})
     assert pool.lxc("exec", "c7", "--", "cat", "/etc/hostname").stdout == b"c7\n"
     pool.delete(f"/1.0/images/{large}")
     within(5, "the volume goes with its image", lambda: _on_host(pool, "ls", "images") == "")
 
 
-def test_what_a_killed_daemon_has_half_unpacked_is_not_used(pool: Daemon, large: str) -> None:
+def test_half_unpacked_image_is_discarded_after_crash(pool: Daemon, large: str) -> None:
     assert pool.request("POST", "/1.0/containers", _body("c1", large))[0] == 202
     within(10, "unpacking", lambda: _on_host(pool, "ls", f"images/{large}/rootfs"))
     pool.kill()
@@ -71,7 +71,7 @@ def test_what_a_killed_daemon_has_half_unpacked_is_not_used(pool: Daemon, large:
 
 
 @pytest.mark.extension("storage_images_delete")
-def test_the_volume_of_an_image_is_shown_and_deleted(cluster: Cluster, image: bytes) -> None:
+def test_image_volume_is_shown_and_deleted(cluster: Cluster, image: bytes) -> None:
     for number in (1, 2, 3):
         cluster[1].lxc("storage", "create", "fast", "btrfs", "size=200MiB", "--target", f"m{number}")
     cluster[1].lxc("storage", "create", "fast", "btrfs")
@@ -85,7 +85,7 @@ def test_the_volume_of_an_image_is_shown_and_deleted(cluster: Cluster, image: by
     cluster[3].lxc("storage", "volume", "delete", "fast", f"image/{fingerprint}")
     assert cluster[1].request("GET", volume)[0] == 404
     assert _on_host(cluster[2], "ls", "images", "containers").split() == ["containers:", "c1", "images:"]
-    cluster[3].post("/1.0/containers?target=m2", _body("c2", fingerprint))  # The image is there still.
+    cluster[3].post("/1.0/containers?target=m2", _body("c2", fingerprint))  # The image itself still exists.
     assert cluster[1].get(volume)["location"] == "m2"
     for name in ("c1", "c2"):
         cluster[1].delete(f"/1.0/containers/{name}")

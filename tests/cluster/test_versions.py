@@ -1,5 +1,4 @@
-"""Members of different versions in one cluster: upgraded and downgraded one at a time while clients write, and what
-happens when the cluster's level is raised (raft/DESIGN.md, "Versions")."""
+"""Mixed-version clusters: rolling upgrades and downgrades, and raising the schema version."""
 
 import json
 import os
@@ -27,7 +26,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def released(directory: Path) -> Path:
-    """The source of the last release."""
+    """The source tree of the last release."""
     try:
         return versions.release(directory / "released")
     except versions.NotInThisClone as error:
@@ -36,12 +35,12 @@ def released(directory: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def coming(directory: Path) -> Path:
-    """The source of a release of the next level."""
+    """The source tree of a simulated release with the next schema version."""
     return versions.next_release(directory / "coming")
 
 
 def founded(directory: Path, source: Path, members: int) -> Iterator[Cluster]:
-    """Members that run one version, the first three of them in a cluster in which all vote."""
+    """Yield servers of one version, the first three of which are the voters of a cluster."""
     made = Cluster(directory, members, f"lxdv{os.getpid() % 1000}", "10.101.0")
     for member in made.members:
         use(member, source)
@@ -78,24 +77,24 @@ def mixed(directory: Path, released: Path, tmp_path: Path) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def four(directory: Path) -> Iterator[Cluster]:
-    """Three members of the current version, and a server of it that is in no cluster."""
+    """Three members and a standalone server of the current version."""
     yield from founded(directory / "n", ROOT, 4)
 
 
 def use(member: Daemon, source: Path) -> None:
-    """Lets a member run a version from its next start on."""
+    """Select the version that a member runs from its next start."""
     member.extra["PYTHONPATH"] = str(source / "src")
 
 
 def end(member: Daemon) -> None:
-    """Ends a daemon as an upgrade does; its containers would run on."""
+    """Stop a daemon as an upgrade does, leaving its containers running."""
     assert member.process is not None
     member.signal(signal.SIGTERM)
     member.process.wait(20)
 
 
 def change_to(source: Path, member: Daemon) -> None:
-    """Lets a member run a version, if it does not."""
+    """Restart a member with another version, unless it already runs that version."""
     if member.extra["PYTHONPATH"] == str(source / "src"):
         return
     end(member)
@@ -104,7 +103,7 @@ def change_to(source: Path, member: Daemon) -> None:
 
 
 def shown(member: Daemon) -> dict[str, Any]:
-    """The members as one of them shows them, by name."""
+    """Return a member's view of all members, by name."""
     return {one["server_name"]: one for one in member.get("/1.0/cluster/members?recursion=1")}
 
 
@@ -118,14 +117,17 @@ def profiles(member: Daemon) -> set[str]:
 
 
 def stored(member: Daemon, table: str, name: str) -> dict[str, Any]:
-    """A document of the store of a member, by the name that it holds."""
+    """Return a record of a member's database by name."""
     rows = [json.loads(line) for line in member.command("store", "dump").stdout.splitlines()]
     return next(row["value"] for row in rows if row["table"] == table and row["value"].get("name") == name)
 
 
 class Writer(threading.Thread):
-    """Makes profiles through one member. `made`: acknowledged. `wrong`: refused or broken while its member was not
-    being restarted, or refused otherwise than as surely not done."""
+    """Background writer that creates profiles through one member.
+
+    `made` lists the acknowledged ones. `wrong` lists failures outside a restart, and errors that do not guarantee that
+    nothing changed.
+    """
 
     def __init__(self, member: Daemon) -> None:
         super().__init__(daemon=True)
@@ -157,7 +159,7 @@ class Writer(threading.Thread):
 
 @pytest.fixture
 def writers(old_three: Cluster) -> Iterator[dict[str, Writer]]:
-    """A client at each member, by its name."""
+    """One writer per member, by member name."""
     made = {member.name: Writer(member) for member in old_three.members}
     for writer in made.values():
         writer.start()
@@ -172,7 +174,7 @@ def finish(writers: dict[str, Writer]) -> None:
         writer.join(60)
 
 
-def test_members_are_upgraded_and_downgraded_one_at_a_time_under_load(
+def test_rolling_upgrade_and_downgrade_under_load(
     old_three: Cluster, writers: dict[str, Writer], released: Path
 ) -> None:
     for source in (ROOT, released):
@@ -183,9 +185,7 @@ def test_members_are_upgraded_and_downgraded_one_at_a_time_under_load(
             writer.restarting = False
             before = len(writer.made)
             within(10, f"{member.name} takes writes again", lambda w=writer, n=before: len(w.made) > n + 5)
-            if (
-                source is released
-            ):  # Two of that release find each other after 2 s at the latest, and show no sign of it.
+            if source is released:  # Two members of that release take up to 2 s to reconnect, with no observable sign.
                 time.sleep(2)
         if source is ROOT:
             assert {one["version"] for one in shown(old_three[1]).values()} == {VERSION}
@@ -196,9 +196,8 @@ def test_members_are_upgraded_and_downgraded_one_at_a_time_under_load(
         assert made - profiles(member) == set(), "acknowledged, and lost"
 
 
-def test_who_finds_a_damaged_store_after_its_upgrade_fetches_it_from_older_members(old_three: Cluster) -> None:
-    """The store was damaged for long, and the upgrade is what reads it. The test before has left a log and notes in
-    which the members were of this version, and showed other keys."""
+def test_upgraded_member_resyncs_from_older_members(old_three: Cluster) -> None:
+    """The upgrade's restart reveals old corruption of the database."""
     follower = next(one for one in old_three.members[1:] if one is not old_three.leader())
     old_three[1].post("/1.0/profiles", {"name": "before"})
     end(follower)
@@ -211,7 +210,7 @@ def test_who_finds_a_damaged_store_after_its_upgrade_fetches_it_from_older_membe
     within(10, "it votes again", lambda: shown(old_three[1])[follower.name]["database"])
 
 
-def test_a_server_of_the_last_release_joins_through_an_upgraded_member(directory: Path, released: Path) -> None:
+def test_last_release_joins_through_upgraded_member(directory: Path, released: Path) -> None:
     made = Cluster(directory / "j", 2, f"lxdw{os.getpid() % 1000}", "10.101.1")
     use(made[1], ROOT)
     use(made[2], released)
@@ -223,16 +222,16 @@ def test_a_server_of_the_last_release_joins_through_an_upgraded_member(directory
         made.stop()
 
 
-def test_the_clusters_certificate_stays_while_a_member_is_older(mixed: Cluster) -> None:
-    """The last release neither shows another one nor takes it from the others: it was cut off."""
+def test_cluster_certificate_cannot_be_replaced_with_older_member(mixed: Cluster) -> None:
+    """The last release does not support a replaced certificate and would be cut off."""
     pair = make()
     body = {"cluster_certificate": pair.certificate, "cluster_certificate_key": pair.key}
     with pytest.raises(ApiError, match="m2, m3 must be upgraded first"):
         mixed[1].put("/1.0/cluster/certificate", body)
 
 
-def test_force_waits_for_the_upgrade_of_those_who_stay(mixed: Cluster) -> None:
-    """It replaces the cluster's certificate too, and so parted the two that were left."""
+def test_forced_removal_requires_upgraded_members(mixed: Cluster) -> None:
+    """A forced removal replaces the cluster certificate, which would cut off an older member."""
     first, older, dead = mixed.members
     dead.kill()
     within(10, "the two go on", lambda: first.request("POST", "/1.0/profiles", {"name": "before"})[0] < 400)
@@ -243,7 +242,7 @@ def test_force_waits_for_the_upgrade_of_those_who_stay(mixed: Cluster) -> None:
     within(10, "both write", lambda: older.request("POST", "/1.0/profiles", {"name": "later"})[0] < 400)
 
 
-def test_an_older_member_keeps_what_it_does_not_know(four: Cluster, coming: Path) -> None:
+def test_older_member_preserves_unknown_fields_and_tables(four: Cluster, coming: Path) -> None:
     change_to(coming, four[1])
     four[1].post("/1.0/profiles", {"name": "early", "config": {"user.a": "1"}})
     four[3].patch("/1.0/profiles/early", {"description": "by the older one"})
@@ -252,7 +251,7 @@ def test_an_older_member_keeps_what_it_does_not_know(four: Cluster, coming: Path
     assert stored(four[3], "futures", "early")["config"] == {"user.a": "1"}
 
 
-def test_the_level_is_raised_when_all_report_it_and_an_older_member_stops_there(four: Cluster, coming: Path) -> None:
+def test_schema_version_rises_when_all_upgrade_and_blocks_older_member(four: Cluster, coming: Path) -> None:
     for member in (four[1], four[2]):
         change_to(coming, member)
     assert {name: one["version"] for name, one in shown(four[1]).items()}["m2"] == NEXT_VERSION
@@ -276,7 +275,7 @@ def test_the_level_is_raised_when_all_report_it_and_an_older_member_stops_there(
     status, headers, body = four[3].request("GET", "/1.0/profiles")
     assert status == 200 and "x-lxd-node-stale" in headers
     assert b"/1.0/profiles/default" in body and b"later" not in body
-    words = f"knows level {LEVEL}, the cluster is at level {NEXT_LEVEL}.*Install lxd-node {NEXT_VERSION} here"
+    words = f"schema version {LEVEL}, but the cluster is at version {NEXT_LEVEL}.*Install lxd-node {NEXT_VERSION} here"
     with pytest.raises(ApiError, match=words) as refused:
         four[3].post("/1.0/profiles", {"name": "never"})
     assert refused.value.code == 503
@@ -303,7 +302,7 @@ time.time = lambda: now() + 60
 """
 
 
-def test_a_member_whose_clock_is_wrong_is_named(four: Cluster, directory: Path) -> None:
+def test_clock_skew_is_reported(four: Cluster, directory: Path) -> None:
     leader = four.leader()
     wrong = next(member for member in four.members[:3] if member is not leader)
     (directory / "clock").mkdir(exist_ok=True)

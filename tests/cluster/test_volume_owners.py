@@ -1,4 +1,4 @@
-"""The files of custom volumes are shifted to who uses them, unless the kernel is to map their owners, and can."""
+"""Custom volumes are shifted to their container's ID map unless an ID-mapped mount is used."""
 
 import json
 import os
@@ -24,21 +24,21 @@ Launch = Callable[..., str]
 
 @pytest.fixture(scope="module")
 def mounted(directory: Path) -> Iterator[Path]:
-    """The file system, there before the server looks."""
+    """A file system without ID-mapped mounts, mounted before the server starts."""
     with unmappable(directory) as path:
         yield path
 
 
 @pytest.fixture(scope="module")
 def over(mounted: Path, server: Daemon) -> Path:
-    """A pool on it."""
+    """The pool `over` on that file system."""
     server.post("/1.0/storage-pools", {"name": "over", "driver": "dir", "config": {"source": f"{mounted}/pool"}})
     return mounted / "pool"
 
 
 @pytest.fixture
 def files(over: Path, server: Daemon) -> Iterator[Path]:
-    """A volume `vol`, as the host sees it. It asks in vain for its owners to be mapped."""
+    """Host path of the volume `vol`, whose `security.shifted` the file system cannot honour."""
     server.post(URL, {"name": "vol", "config": {"security.shifted": "true"}})
     yield over / "custom/default_vol"
     server.delete(f"{URL}/vol")
@@ -46,7 +46,7 @@ def files(over: Path, server: Daemon) -> Iterator[Path]:
 
 @pytest.fixture
 def launch(server: Daemon, fingerprint: str, files: Path) -> Iterator[Launch]:
-    """What starts containers with the volume, or with other devices."""
+    """A factory of running containers, with the volume or with the given devices."""
     made = []
 
     def start(name: str, config: dict[str, str] | None = None, **devices: dict[str, str]) -> str:
@@ -66,19 +66,19 @@ def run(server: Daemon, name: str, command: str) -> str:
     return server.lxc("exec", "-T", name, "--", "sh", "-c", command).stdout.decode()
 
 
-def test_a_volume_belongs_to_the_container_that_uses_it(server: Daemon, launch: Launch, files: Path) -> None:
+def test_volume_is_shifted_to_container_idmap(server: Daemon, launch: Launch, files: Path) -> None:
     launch("one")
     assert run(server, "one", "echo x > /srv/f; chown 1000:5 /srv/f; stat -c %u:%g /srv /srv/f") == "0:0\n1000:5\n"
     base = json.loads(server.get("/1.0/containers/one")["config"]["volatile.idmap.next"])[0]["Hostid"]
     assert (files / "f").stat().st_uid == base + 1000
-    launch("two", data=DISK | {"path": "/mnt"})  # Of the same map.
+    launch("two", data=DISK | {"path": "/mnt"})  # It has the same ID map.
     assert run(server, "two", "stat -c %u:%g /mnt/f") == "1000:5\n"
-    server.put(f"{URL}/vol", {"config": {"security.shifted": "true"}})  # How the files are is not forgotten.
+    server.put(f"{URL}/vol", {"config": {"security.shifted": "true"}})  # A PUT must keep the recorded ID map.
     server.put("/1.0/containers/one/state", {"action": "restart", "force": True})
     assert run(server, "one", "stat -c %u:%g /srv/f") == "1000:5\n"
 
 
-def test_containers_of_different_maps_take_turns(server: Daemon, launch: Launch) -> None:
+def test_containers_with_different_idmaps_take_turns(server: Daemon, launch: Launch) -> None:
     launch("one")
     run(server, "one", "echo x > /srv/f; chown 1000:5 /srv/f")
     words = 'Idmaps of container "one" and storage volume "vol" are not identical.* Stop one first'
@@ -98,7 +98,7 @@ def test_containers_of_different_maps_take_turns(server: Daemon, launch: Launch)
 
 
 def _use(server: Daemon, launch: Launch, volume: str) -> tuple[Path, dict[str, str]]:
-    """Has a container `one` write into a volume of the default pool; returns that file, and the disk."""
+    """Write a file to a default-pool volume from the container `one`. Returns the file and the device."""
     disk = DISK | {"pool": "default", "source": volume}
     run(server, launch("one", data=disk), "touch /srv/f; chown 1000:5 /srv/f")
     [file] = server.directory.glob(f"storage-pools/default/custom/*{volume}/f")
@@ -106,7 +106,7 @@ def _use(server: Daemon, launch: Launch, volume: str) -> tuple[Path, dict[str, s
 
 
 @pytest.mark.extension("storage_shifted")
-def test_containers_of_different_maps_share_a_volume_only_when_it_says_so(server: Daemon, launch: Launch) -> None:
+def test_sharing_across_idmaps_requires_security_shifted(server: Daemon, launch: Launch) -> None:
     server.lxc("storage", "volume", "create", "default", "both")
     file, disk = _use(server, launch, "both")
     assert file.parent.name == "default_both" and file.stat().st_uid > 1000
@@ -122,7 +122,7 @@ def test_containers_of_different_maps_share_a_volume_only_when_it_says_so(server
     assert file.stat().st_uid == 1000
 
 
-def test_of_two_maps_that_start_at_once_one_gets_the_volume(server: Daemon, launch: Launch) -> None:
+def test_only_one_of_two_concurrent_idmaps_gets_volume(server: Daemon, launch: Launch) -> None:
     for name, config in (("one", {}), ("other", OTHER)):
         server.lxc("stop", "--force", launch(name, config))
     server.lxc("start", "one", "other", check=False)
@@ -130,7 +130,7 @@ def test_of_two_maps_that_start_at_once_one_gets_the_volume(server: Daemon, laun
     assert run(server, name, "stat -c %u:%g /srv") == "0:0\n"
 
 
-def test_a_volume_of_an_earlier_version_keeps_its_place_and_is_shared(server: Daemon, launch: Launch) -> None:
+def test_legacy_volume_keeps_its_path_and_is_shared(server: Daemon, launch: Launch) -> None:
     folder = server.directory / "storage-pools/default/custom"
     (folder / "early").mkdir(parents=True)
     server.command("adopt", "--yes")
@@ -141,13 +141,13 @@ def test_a_volume_of_an_earlier_version_keeps_its_place_and_is_shared(server: Da
     server.lxc("storage", "volume", "copy", "default/early", "default/later")
     assert server.get(f"{USUAL}/later")["config"]["security.shifted"] == "true"
     server.post(f"{USUAL}/early", {"name": "default_taken"})
-    with pytest.raises(ApiError, match='Volume "default_taken" lies where "taken" would'):
+    with pytest.raises(ApiError, match='Volume "taken" would use the same path as existing volume "default_taken"'):
         server.post(USUAL, {"name": "taken"})
     assert (folder / "default_taken/f").exists()
 
 
 @pytest.mark.slow
-def test_owners_do_not_change_while_a_volume_is_copied(server: Daemon, launch: Launch, files: Path) -> None:
+def test_volume_is_not_shifted_during_copy(server: Daemon, launch: Launch, files: Path) -> None:
     launch("one")
     run(server, "one", "head -c 400000 /dev/urandom > /srv/f")
     server.put("/1.0/containers/one/state", {"action": "stop", "force": True})
@@ -163,7 +163,7 @@ def test_owners_do_not_change_while_a_volume_is_copied(server: Daemon, launch: L
 
 
 @pytest.mark.slow
-def test_a_copy_belongs_to_who_uses_it_too(server: Daemon, launch: Launch) -> None:
+def test_copied_volume_is_shifted_to_its_user(server: Daemon, launch: Launch) -> None:
     launch("one")
     run(server, "one", "echo x > /srv/f; chown 1000:5 /srv/f")
     copy = {"name": "copied", "source": {"type": "copy", "name": "vol", "pool": "over"}}
@@ -177,7 +177,7 @@ def test_a_copy_belongs_to_who_uses_it_too(server: Daemon, launch: Launch) -> No
 
 
 @pytest.mark.slow
-def test_a_shift_that_was_cut_short_is_finished(server: Daemon, launch: Launch, files: Path) -> None:
+def test_interrupted_volume_shift_is_completed(server: Daemon, launch: Launch, files: Path) -> None:
     launch("one")
     run(server, "one", "touch /srv/a /srv/b")
     server.put("/1.0/containers/one/state", {"action": "stop", "force": True})
@@ -196,7 +196,7 @@ def test_a_shift_that_was_cut_short_is_finished(server: Daemon, launch: Launch, 
 
 @pytest.fixture
 def on_btrfs(server: Daemon, launch: Launch) -> Iterator[tuple[Path, dict[str, str]]]:
-    """A volume `fast/vol` that the stopped container `one` has had, with a file `a/b/f` of user 7; and its disk."""
+    """The volume `fast/vol`, last used by `one`, with a file `a/b/f` of UID 7, and its disk device."""
     server.lxc("storage", "create", "fast", "btrfs", "size=512MiB")
     server.lxc("storage", "volume", "create", "fast", "vol")
     disk = DISK | {"pool": "fast"}
@@ -210,10 +210,10 @@ def on_btrfs(server: Daemon, launch: Launch) -> Iterator[tuple[Path, dict[str, s
 
 
 @pytest.mark.slow
-def test_a_file_with_too_many_attributes_keeps_nobody_from_its_volume(
+def test_file_with_too_many_xattrs_does_not_block_shift(
     server: Daemon, launch: Launch, on_btrfs: tuple[Path, dict[str, str]]
 ) -> None:
-    """Any account in a container can give its file more than the kernel lists. No container got the volume any more."""
+    """Regression: any container user can set more attributes than listxattr(2) can return."""
     files, disk = on_btrfs
     for number in range(300):
         os.setxattr(files / "a/odd", f"user.{number:0240}", b"")
@@ -221,16 +221,16 @@ def test_a_file_with_too_many_attributes_keeps_nobody_from_its_volume(
 
 
 @pytest.mark.slow
-def test_nothing_is_made_of_a_volume_whose_shift_has_failed(
+def test_partially_shifted_volume_cannot_be_copied_or_moved(
     server: Daemon, launch: Launch, on_btrfs: tuple[Path, dict[str, str]]
 ) -> None:
-    """Snapshots and copies had half of their owners wrong for good, and so had a volume that was moved."""
+    """The result would permanently have the wrong ownership on some files."""
     (files, disk), url = on_btrfs, "/1.0/storage-pools/fast/volumes/custom"
     copy = {"name": "copied", "source": {"type": "copy", "name": "vol", "pool": "fast"}}
-    with server.read_only(files), pytest.raises(ApiError, match="cannot be changed"):
+    with server.read_only(files), pytest.raises(ApiError, match="Failed to shift the UID/GID ownership"):
         launch("other", OTHER, data=disk)
     for path, body in (("", copy), ("/vol/snapshots", {"name": "s"}), ("/vol", {"name": "moved", "pool": "default"})):
-        with pytest.raises(ApiError, match="are half changed"):
+        with pytest.raises(ApiError, match="UID/GID shift .* was interrupted"):
             server.post(url + path, body)
     server.lxc("start", "one")
     server.post(url, copy)

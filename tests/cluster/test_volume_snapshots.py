@@ -1,4 +1,4 @@
-"""Snapshots of custom volumes, by `lxc`, through a member that does not have the volume."""
+"""Custom volume snapshots, managed with `lxc` through a member that does not store the volume."""
 
 import json
 import os
@@ -16,7 +16,7 @@ LARGE = 8 << 20
 
 
 class Pool:
-    """A pool of the cluster, as m1 is asked about it. Volumes are on m2 unless a test says otherwise."""
+    """A pool of the cluster. Requests go to m1; the volumes are on m2 by default."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster, self.name, self.api = cluster, name, cluster[1]
@@ -33,18 +33,18 @@ class Pool:
         return self.cluster[member].mounted / "storage-pools" / self.name / "custom" / f"default_{volume}"
 
     def become(self, state: str) -> None:
-        """Has `v` say a word in a file, whose size and time stay the same, and in a key."""
+        """Write `state` to a file of `v`, keeping its size and mtime, and to its config and description."""
         (self.path() / "state").write_text(state.ljust(10))
         os.utime(self.path() / "state", (1, 1))
         self.api.patch(f"{self.url}/v", {"config": {"user.state": state}, "description": state})
 
     def keep(self, state: str) -> None:
-        """The same, and a snapshot of that name."""
+        """Set the state of `v` and take a snapshot named after it."""
         self.become(state)
         self.do("snapshot", "v", state)
 
     def states(self, volume: str, member: int = 2) -> list[str]:
-        """What a volume says, then what it says after a restore of each snapshot."""
+        """Return a volume's state, followed by its state after restoring each snapshot."""
         said = [(self.path(volume, member) / "state").read_text().strip()]
         for one in self.api.get(f"{self.url}/{volume}/snapshots?recursion=1"):
             self.do("restore", volume, one["name"].partition("/")[2])
@@ -63,7 +63,7 @@ def pools(cluster: Cluster) -> dict[str, Pool]:
 
 @pytest.fixture(params=["dir", "btrfs"])
 def pool(request: pytest.FixtureRequest, cluster: Cluster, pools: dict[str, Pool]) -> Iterator[Pool]:
-    """With the volume `v`, which says "now", and its snapshots "older" and "newer". They go with their volumes."""
+    """A pool with the volume `v` in the state "now" and its snapshots "older" and "newer"."""
     made = pools[request.param]
     made.do("create", "v", "--target", "m2")
     made.keep("older")
@@ -98,7 +98,7 @@ def test_snapshots_are_listed_renamed_restored_and_deleted(pool: Pool) -> None:
         assert pool.api.request(method, f"{pool.url}/{path}", body)[0] == status, path
 
 
-def test_nothing_is_restored_under_a_container_that_runs(pool: Pool, cluster_fingerprint: str) -> None:
+def test_volume_of_running_container_cannot_be_restored(pool: Pool, cluster_fingerprint: str) -> None:
     lxc, disk = pool.api.lxc, {"type": "disk", "pool": pool.name, "source": "v", "path": "/mnt"}
     pool.api.post("/1.0/profiles", {"name": "data", "devices": {"data": disk}})
     lxc("launch", cluster_fingerprint, "c1", "--profile", "default", "--profile", "data", "--target", "m2")
@@ -130,7 +130,7 @@ def test_a_snapshot_is_migrated_through_its_own_url(pool: Pool) -> None:
 
 
 @pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
-def test_a_copy_has_the_snapshots_unless_it_is_told(pool: Pool, pools: dict[str, Pool], member: int) -> None:
+def test_copy_includes_snapshots_unless_volume_only(pool: Pool, pools: dict[str, Pool], member: int) -> None:
     (pool.path() / "link").hardlink_to(pool.path() / "state")
     pool.copy("v", "fast/whole", member=member)
     pool.copy("v", "fast/alone", "--volume-only", member=member)
@@ -144,7 +144,7 @@ def test_a_copy_has_the_snapshots_unless_it_is_told(pool: Pool, pools: dict[str,
 
 @pytest.mark.extension("custom_volume_refresh")
 @pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
-def test_a_refresh_brings_what_has_changed(pool: Pool, member: int) -> None:
+def test_refresh_transfers_only_changes(pool: Pool, member: int) -> None:
     (pool.path() / "large").write_bytes(os.urandom(LARGE))
     pool.copy("v", f"{pool.name}/w", "--refresh", member=member)
     pool.do("delete", "v/older")
@@ -172,7 +172,7 @@ def test_snapshots_expire(pool: Pool) -> None:
     assert ends - made == timedelta(weeks=1, hours=2)
     pool.do("set", "v", "snapshots.expiry", "1S")
     pool.do("snapshot", "v", "ever", "--no-expiry")
-    long = {"description": "x" * 300_000}  # No change holds two of these.
+    long = {"description": "x" * 300_000}  # Two of these exceed the transaction size limit.
     pool.api.patch(f"{pool.url}/v", long)
     pool.do("snapshot", "v", "second")
     pool.api.patch(f"{url}/older", {"expires_at": "2006-01-02T15:04:05Z", **long})
@@ -182,7 +182,7 @@ def test_snapshots_expire(pool: Pool) -> None:
 
 @pytest.mark.extension("storage_volume_state")
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
-def test_a_restored_volume_keeps_its_limit_and_tells_what_it_takes(pool: Pool) -> None:
+def test_restored_volume_keeps_quota_and_reports_usage(pool: Pool) -> None:
     pool.do("set", "v", "size", "12MiB")
     pool.do("restore", "v", "older")
     (pool.path() / "large").write_bytes(os.urandom(LARGE))
@@ -194,7 +194,7 @@ def test_a_restored_volume_keeps_its_limit_and_tells_what_it_takes(pool: Pool) -
 
 @pytest.fixture
 def user(pool: Pool, cluster_fingerprint: str) -> Iterator[str]:
-    """A stopped container that has `v` by a profile."""
+    """A stopped container that uses `v` through a profile."""
     disk = {"type": "disk", "pool": pool.name, "source": "custom/v", "path": "/mnt"}
     pool.api.post("/1.0/profiles", {"name": "data", "devices": {"data": disk}})
     pool.api.lxc("init", cluster_fingerprint, "c1", "--profile", "default", "--profile", "data", "--target", "m2")
@@ -204,15 +204,15 @@ def user(pool: Pool, cluster_fingerprint: str) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
-def test_nobody_gets_a_volume_whose_refresh_has_failed_half_way(pool: Pool, user: str) -> None:
+def test_half_refreshed_volume_cannot_be_used(pool: Pool, user: str) -> None:
     pool.copy("v/older", "default/w")
     with pool.cluster[2].read_only(pool.path()):
         with pytest.raises(ApiError, match="rsync"):
             pool.api.post(f"{pool.url}?target=m2", {"name": "v", "source": {"name": "w", "refresh": True}})
         assert b"is being restored" in pool.api.lxc("start", user, check=False).stderr
-        with pytest.raises(ApiError, match="half restored"):
+        with pytest.raises(ApiError, match="partly restored"):
             pool.api.post(f"{pool.url}/v/snapshots", {})
-        pool.do("delete", "v/newer")  # As one does to make room.
+        pool.do("delete", "v/newer")  # Deleting a snapshot to free space must still work.
         assert len(list(pool.path().parent.with_name("custom-snapshots").iterdir())) == 2
     pool.copy("v", "default/after")
     assert pool.states("after") == ["older"]
@@ -220,7 +220,7 @@ def test_nobody_gets_a_volume_whose_refresh_has_failed_half_way(pool: Pool, user
 
 
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
-def test_another_restore_takes_the_place_of_one_that_fails(pool: Pool) -> None:
+def test_new_restore_supersedes_failed_one(pool: Pool) -> None:
     pool.keep("newest")
     with pool.cluster[2].read_only(pool.path()):
         with pytest.raises(ApiError, match="rsync"):
@@ -233,7 +233,7 @@ def test_another_restore_takes_the_place_of_one_that_fails(pool: Pool) -> None:
 
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
 @pytest.mark.parametrize("member", [2, 3], ids=["on its member", "to another member"])
-def test_a_refresh_replaces_a_snapshot_whose_name_was_given_again(pool: Pool, member: int) -> None:
+def test_refresh_replaces_snapshot_with_reused_name(pool: Pool, member: int) -> None:
     second = int(time.time())
     pool.copy("v", "fast/w", member=member)
     folder = pool.path("w", member).parent.with_name("custom-snapshots")
@@ -247,7 +247,7 @@ def test_a_refresh_replaces_a_snapshot_whose_name_was_given_again(pool: Pool, me
     assert len(before - set(folder.iterdir())) == 1
 
 
-def test_files_that_were_once_hard_links_stay_apart(pool: Pool) -> None:
+def test_formerly_hard_linked_files_stay_separate(pool: Pool) -> None:
     (pool.path() / "large").write_bytes(os.urandom(LARGE))
     for name in "abcxyz":
         (pool.path() / name).mkdir()
@@ -267,7 +267,7 @@ def test_files_that_were_once_hard_links_stay_apart(pool: Pool) -> None:
 
 
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
-def test_a_volume_stays_under_a_container_that_has_it_by_a_profile(pool: Pool, user: str) -> None:
+def test_volume_used_through_profile_cannot_be_renamed_or_moved(pool: Pool, user: str) -> None:
     pool.api.lxc("start", user)
     for wanted in ({"name": "w"}, {"name": "v", "pool": "fast"}):
         with pytest.raises(ApiError, match="still in use by running containers"):
@@ -275,8 +275,8 @@ def test_a_volume_stays_under_a_container_that_has_it_by_a_profile(pool: Pool, u
 
 
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
-def test_no_container_starts_with_a_volume_that_moves(pool: Pool, pools: dict[str, Pool], user: str) -> None:
-    """What it wrote before it stopped again would go with the old volume."""
+def test_container_cannot_start_while_its_volume_moves(pool: Pool, pools: dict[str, Pool], user: str) -> None:
+    """Its writes would be lost with the old volume."""
     (pool.path() / "large").write_bytes(os.urandom(LARGE))
     pool.api.lxc("storage", "set", "default", "rsync.bwlimit", "1024")
     moving = json.loads(pool.api.request("POST", f"{pool.url}/v", {"name": "v", "pool": "fast"})[2])["operation"]
@@ -289,8 +289,8 @@ def test_no_container_starts_with_a_volume_that_moves(pool: Pool, pools: dict[st
 
 
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
-def test_a_refresh_takes_no_id_map_that_is_none(pool: Pool) -> None:
-    """The client hands on the keys that the other server has told it."""
+def test_refresh_rejects_invalid_idmap(pool: Pool) -> None:
+    """The client passes on the keys that the remote server reported."""
     pool.do("create", "w", "--target", "m3")
     sender = pool.cluster[2]
     offered = json.loads(sender.request("POST", f"{pool.url}/v", {"name": "v", "migration": True})[2])
@@ -307,8 +307,8 @@ def test_a_refresh_takes_no_id_map_that_is_none(pool: Pool) -> None:
 
 
 @pytest.mark.parametrize("pool", ["dir"], indirect=True)
-def test_no_member_is_asked_for_a_snapshot_that_is_not_there(pool: Pool) -> None:
-    """One of an older version would take the request for an empty configuration, and say that it has succeeded."""
+def test_restore_of_missing_snapshot_fails_before_forwarding(pool: Pool) -> None:
+    """An older member would treat the request as an empty configuration and report success."""
     pool.cluster[2].end()
     status = pool.api.request("PUT", f"{pool.url}/v", {"restore": "none"})[0]
     pool.cluster[2].start().wait_ready()
@@ -316,7 +316,7 @@ def test_no_member_is_asked_for_a_snapshot_that_is_not_there(pool: Pool) -> None
 
 
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
-def test_a_volume_is_limited_while_it_comes(pool: Pool) -> None:
+def test_quota_applies_while_volume_is_received(pool: Pool) -> None:
     (pool.path() / "large").write_bytes(os.urandom(LARGE) * 8)
     pool.do("set", "v", "size", "12MiB")
     with pytest.raises(AssertionError, match="Error transferring storage volume"):
@@ -327,7 +327,7 @@ def test_a_volume_is_limited_while_it_comes(pool: Pool) -> None:
 
 
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
-def test_a_refresh_replaces_a_file_that_takes_most_of_a_volume(pool: Pool) -> None:
+def test_refresh_replaces_file_that_fills_most_of_quota(pool: Pool) -> None:
     pool.do("set", "v", "size", "12MiB")
     (pool.path() / "large").write_bytes(os.urandom(LARGE))
     pool.copy("v", "fast/w", "--volume-only", member=3)
@@ -339,7 +339,7 @@ def test_a_refresh_replaces_a_file_that_takes_most_of_a_volume(pool: Pool) -> No
 
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
 @pytest.mark.parametrize("before", ["", "100MiB"])
-def test_a_volume_goes_to_another_member_with_a_snapshot_of_when_it_was_larger(pool: Pool, before: str) -> None:
+def test_copy_includes_snapshot_larger_than_current_quota(pool: Pool, before: str) -> None:
     pool.do("set", "v", f"size={before}")
     (pool.path() / "large").write_bytes(os.urandom(LARGE) * 4)
     pool.keep("large")
@@ -353,7 +353,7 @@ def test_a_volume_goes_to_another_member_with_a_snapshot_of_when_it_was_larger(p
 
 
 @pytest.mark.parametrize("pool", ["btrfs"], indirect=True)
-def test_a_refresh_brings_a_snapshot_of_when_the_volume_was_larger(pool: Pool) -> None:
+def test_refresh_includes_snapshot_larger_than_current_quota(pool: Pool) -> None:
     pool.do("set", "v", "size=6MiB")
     pool.copy("v", "fast/w", member=3)
     pool.do("set", "v", "size=100MiB")

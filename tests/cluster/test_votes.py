@@ -1,4 +1,4 @@
-"""Who votes while members come, go and stay away: any two of three members are a cluster."""
+"""Voter selection with offline members: any two of three members must form a quorum."""
 
 import pytest
 
@@ -13,7 +13,7 @@ def voters(member: Daemon) -> list[str]:
 
 
 def silence(member: Daemon, other: Daemon) -> float:
-    """Seconds since one has heard another."""
+    """Return the seconds since `member` last received a heartbeat from `other`."""
     shown = member.get("/internal/cluster/status")["members"]
     return next(float(one["heartbeat_age"]) for one in shown if one["name"] == other.name)
 
@@ -22,8 +22,8 @@ def last_line(member: Daemon) -> str:
     return member.command("cluster", "list").stdout.decode().splitlines()[-1]
 
 
-def test_a_member_that_is_away_votes_rather_than_one_alone(cluster: Cluster) -> None:
-    """With the only voter the cluster fell, and came back with nobody else."""
+def test_offline_member_is_promoted_to_avoid_single_voter(cluster: Cluster) -> None:
+    """Regression: with a single voter, the cluster cannot survive that voter's failure."""
     first, second, third = cluster.members
     within(15, "all three vote", lambda: len(voters(first)) == 3)
     assert last_line(first) == "1 more member may fail"

@@ -1,4 +1,4 @@
-"""What is done with a container while the documents do not say yet that it was started or stopped."""
+"""Operations on a container whose start or stop is not yet recorded in the database."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -26,7 +26,7 @@ cli.main()
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
-    """Three members that shift files, and are slow to repeat a report."""
+    """Three members without ID-mapped mounts that retry state reports slowly."""
     yield from three_running(_PROGRAM, directory, "w")
 
 
@@ -44,7 +44,7 @@ def _await_reports(member: Daemon) -> None:
     within(20, "all is reported", lambda: not list((member.directory / "notes" / UNREPORTED).iterdir()))
 
 
-def test_the_templates_of_a_first_start_are_rendered_once(scene: Scene) -> None:
+def test_first_start_templates_are_rendered_once(scene: Scene) -> None:
     member, path = scene.member, scene.create("once", config={"security.privileged": "true"})
     hosts = member.mounted / "storage-pools/default/containers/once/rootfs/etc/hosts"
     with scene.alone():
@@ -55,8 +55,8 @@ def test_the_templates_of_a_first_start_are_rendered_once(scene: Scene) -> None:
     assert hosts.read_text() == "mine"
 
 
-def test_a_report_that_waits_does_not_overwrite_a_restore(scene: Scene) -> None:
-    """The files of the snapshot were never shifted."""
+def test_queued_report_does_not_overwrite_restore(scene: Scene) -> None:
+    """The snapshot's files were never shifted, so the report's ID map does not apply to them."""
     member, path = scene.member, scene.create("restored")
     member.post(f"{path}/snapshots", {"name": "new"})
     _change(member, path, "start")
@@ -68,8 +68,8 @@ def test_a_report_that_waits_does_not_overwrite_a_restore(scene: Scene) -> None:
     assert member.get(path)["config"]["volatile.last_state.idmap"] == "[]"
 
 
-def test_processes_that_were_stored_without_a_quorum_are_known(scene: Scene) -> None:
-    """`lxc start` asks for them only when they are shown. The note is that of such a stop, which needs CRIU."""
+def test_stateful_stop_without_quorum_is_shown(scene: Scene) -> None:
+    """`lxc start` resumes only if `stateful` is shown. A hand-written report replaces the CRIU stop."""
     member, path = scene.member, scene.create("stored")
     member.patch(path, {"description": "after its creation"})
     with scene.alone():
@@ -83,8 +83,8 @@ def test_processes_that_were_stored_without_a_quorum_are_known(scene: Scene) -> 
 
 
 @pytest.mark.parametrize("what", ["name", "pool"])
-def test_a_container_that_was_started_without_a_quorum_keeps_its_place(scene: Scene, what: str) -> None:
-    """By the documents it is stopped until the report has followed."""
+def test_container_started_without_quorum_cannot_be_renamed_or_moved(scene: Scene, what: str) -> None:
+    """The database shows it as stopped until the report is committed."""
     member, path = scene.member, scene.create(what, config={"security.privileged": "true"})
     member.post("/1.0/storage-pools", POOL | {"name": f"other-{what}"})
     body = {"name": "other"} if what == "name" else {"name": what, "migration": True, "pool": "other-pool"}

@@ -1,4 +1,4 @@
-"""Whose trust ended while a server was away: that server does not know it when it starts."""
+"""Revoked trust is enforced on stale members and for unfinished joins."""
 
 import json
 import signal
@@ -48,7 +48,7 @@ print(connection.getresponse().status)
 ACCEPT = "/internal/cluster/accept"
 
 
-def test_a_client_that_was_distrusted_meanwhile_is_a_stranger(cluster: Cluster, tmp_path: Path) -> None:
+def test_client_revoked_during_downtime_is_untrusted(cluster: Cluster, tmp_path: Path) -> None:
     pair, away = make(), cluster[3]
     save(tmp_path, "client", pair)
     cluster[1].post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
@@ -73,7 +73,7 @@ def test_a_client_that_was_distrusted_meanwhile_is_a_stranger(cluster: Cluster, 
 
 
 def _post(member: Daemon, keys: Path, path: str, body: object, method: str = "POST") -> "subprocess.Popen[str]":
-    """A client on the member's own host that has connected. It asks at its first input, and prints the status."""
+    """Connect a client that sends its request on the first line of input and prints the status."""
     argv = [*host_of(member).enter, sys.executable, "-c", POST, member.address, str(keys), path, json.dumps(body)]
     client = subprocess.Popen([*argv, method], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert client.stdout is not None and client.stdout.readline() == "connected\n"
@@ -89,8 +89,8 @@ def _status(client: "subprocess.Popen[str]") -> int:
     return int(client.communicate(timeout=40)[0])
 
 
-def test_a_server_that_never_ends_its_join_does_not_renew_it_by_itself(cluster: Cluster, tmp_path: Path) -> None:
-    """Its key is trusted meanwhile, so it stayed for ever, whatever the password became."""
+def test_pending_joiner_cannot_renew_join_without_password(cluster: Cluster, tmp_path: Path) -> None:
+    """Regression: its key is trusted during the join, which must not let it stay indefinitely."""
     save(tmp_path, "client", make())
     assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner("again", PASSWORD))) == 200
     assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner("again", ""))) == 403
@@ -98,9 +98,7 @@ def test_a_server_that_never_ends_its_join_does_not_renew_it_by_itself(cluster: 
 
 
 @pytest.mark.parametrize("options", [(), ("--force",)])
-def test_a_server_that_never_ends_its_join_can_be_removed(
-    cluster: Cluster, tmp_path: Path, options: tuple[str, ...]
-) -> None:
+def test_pending_joiner_can_be_removed(cluster: Cluster, tmp_path: Path, options: tuple[str, ...]) -> None:
     save(tmp_path, "client", make())
     name = f"ghost{len(options)}"
     assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner(name, PASSWORD))) == 200
@@ -112,9 +110,7 @@ def test_a_server_that_never_ends_its_join_can_be_removed(
 
 
 @pytest.mark.parametrize("path", ["/1.0/certificates", ACCEPT])
-def test_a_former_password_lets_nobody_in_at_a_member_that_is_behind(
-    cluster: Cluster, tmp_path: Path, path: str
-) -> None:
+def test_old_password_is_rejected_on_stale_member(cluster: Cluster, tmp_path: Path, path: str) -> None:
     save(tmp_path, "client", make())
     leader = cluster.leader()
     number = 1 if leader is not cluster[1] else 2
@@ -134,10 +130,8 @@ def test_a_former_password_lets_nobody_in_at_a_member_that_is_behind(
 
 
 @pytest.mark.parametrize("path", ["/1.0/certificates", ACCEPT, "/1.0"])
-def test_a_distrusted_client_does_not_let_itself_in_again_at_a_member_that_is_behind(
-    cluster: Cluster, tmp_path: Path, path: str
-) -> None:
-    """What it asked there was committed after the end of its trust, and counted on all members."""
+def test_revoked_client_cannot_regain_trust_on_stale_member(cluster: Cluster, tmp_path: Path, path: str) -> None:
+    """Regression: its request must not be committed after the revocation."""
     save(tmp_path, "client", pair := make())
     leader = cluster.leader()
     number = 1 if leader is not cluster[1] else 2
@@ -156,15 +150,15 @@ def test_a_distrusted_client_does_not_let_itself_in_again_at_a_member_that_is_be
     assert _status(client) in (403, 503)
 
 
-def test_a_certificate_that_cannot_be_read_is_not_trusted(server: Daemon, tmp_path: Path) -> None:
-    """Each connection with it ended the daemon, of whichever member."""
+def test_unparsable_certificate_is_not_trusted(server: Daemon, tmp_path: Path) -> None:
+    """Regression: a connection with such a certificate must not crash the daemon."""
     save(tmp_path, "client", pair_of_odd_version())
     added = _status(_post(server, tmp_path, "/1.0/certificates", {"type": "client", "password": PASSWORD}))
     assert (added, _status(_post(server, tmp_path, "/1.0/profiles", {"name": "odd"}))) == (400, 403)
 
 
-def test_a_joiner_goes_in_one_change_with_the_key_that_it_was_given(cluster: Cluster, tmp_path: Path) -> None:
-    """After a failure between two, the removal could not be repeated, and the cluster kept that key."""
+def test_forced_joiner_removal_replaces_cluster_key_atomically(cluster: Cluster, tmp_path: Path) -> None:
+    """With two transactions, a failure in between would keep the key that the joiner knows."""
     save(tmp_path, "client", make())
     assert _status(_post(cluster[1], tmp_path, ACCEPT, _joiner("once", PASSWORD))) == 200
     before = cluster[1].get("/internal/cluster/status")["store"]["applied"]

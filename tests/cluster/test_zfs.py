@@ -1,4 +1,4 @@
-"""Containers on ZFS, through a real daemon (spec/storage.md). Needs the kernel's module: scripts/lab has it."""
+"""Containers on ZFS. Requires the kernel module, which scripts/lab provides."""
 
 import os
 import subprocess
@@ -20,25 +20,25 @@ NAME = "lxdn-tank"
 
 @pytest.fixture
 def pool(server: Daemon) -> Iterator[Daemon]:
-    """A server with the pool `tank`; all that tests make there is removed."""
+    """A server with the ZFS pool `tank`, which is deleted afterwards with its contents."""
     require_zfs()
     with made_on(server, "tank", "zfs", {"size": "2GiB", "zfs.pool_name": NAME}) as made:
         yield made
 
 
 def ask(dataset: str, name: str) -> str:
-    """A property of a dataset of the pool."""
+    """Return a property of a dataset in the pool."""
     return subprocess.check_output(["zfs", "get", "-Hp", "-o", "value", name, f"{NAME}/{dataset}"], text=True).strip()
 
 
-def test_a_container_is_put_back_after_a_restart_of_the_daemon(pool: Daemon, fingerprint: str) -> None:
+def test_snapshot_restore_after_daemon_restart(pool: Daemon, fingerprint: str) -> None:
     create(pool, "tank", "c1", fingerprint)
     start(pool)
     put_back_after_a_restart(pool)
 
 
 @pytest.mark.extension("storage_zfs_remove_snapshots")
-def test_a_restore_removes_newer_snapshots_when_it_may(pool: Daemon, fingerprint: str) -> None:
+def test_restore_deletes_newer_snapshots_only_if_allowed(pool: Daemon, fingerprint: str) -> None:
     create(pool, "tank", "c1", fingerprint)
     for number in range(3):
         write(pool, str(number))
@@ -53,8 +53,8 @@ def test_a_restore_removes_newer_snapshots_when_it_may(pool: Daemon, fingerprint
     assert pool.get(f"{C1}/snapshots") == [f"{C1}/snapshots/s0"]
 
 
-def test_a_restore_removes_more_snapshots_than_one_change_can_hold(pool: Daemon, fingerprint: str) -> None:
-    """The files were put back, and the documents were not."""
+def test_restore_deletes_more_snapshots_than_fit_one_transaction(pool: Daemon, fingerprint: str) -> None:
+    """Regression: an oversized transaction must not leave the files restored and the records unchanged."""
     create(pool, "tank", "c1", fingerprint)
     pool.post(f"{C1}/snapshots", {"name": "first"})
     pool.patch(C1, {"config": {"user.large": "x" * 200_000}})
@@ -66,7 +66,7 @@ def test_a_restore_removes_more_snapshots_than_one_change_can_hold(pool: Daemon,
 
 
 @pytest.mark.extension("storage_zfs_use_refquota")
-def test_a_limit_leaves_snapshots_out_when_it_is_told_to(pool: Daemon, fingerprint: str) -> None:
+def test_use_refquota_excludes_snapshots_from_quota(pool: Daemon, fingerprint: str) -> None:
     create(pool, "tank", "c1", fingerprint, size="1GiB")
     assert (ask("containers/c1", "quota"), ask("containers/c1", "refquota")) == (str(1 << 30), "0")
     pool.patch(f"{POOLS}/tank", {"config": {"volume.zfs.use_refquota": "true"}})
@@ -75,7 +75,7 @@ def test_a_limit_leaves_snapshots_out_when_it_is_told_to(pool: Daemon, fingerpri
 
 
 @pytest.mark.extension("storage_zfs_clone_copy")
-def test_copies_are_clones_unless_they_may_not(pool: Daemon, fingerprint: str) -> None:
+def test_copies_are_clones_unless_clone_copy_is_off(pool: Daemon, fingerprint: str) -> None:
     create(pool, "tank", "c1", fingerprint)
     write(pool, "kept")
     pool.post("/1.0/containers", {"name": "c2", "source": {"type": "copy", "source": "c1"}})
@@ -89,7 +89,7 @@ def test_copies_are_clones_unless_they_may_not(pool: Daemon, fingerprint: str) -
     assert found == [f"{NAME}/containers", f"{NAME}/containers/c2", f"{NAME}/containers/c3"]
 
 
-def test_a_container_and_a_volume_go_to_another_pool_as_streams(pool: Daemon, fingerprint: str) -> None:
+def test_container_and_volume_move_to_another_pool_as_streams(pool: Daemon, fingerprint: str) -> None:
     create(pool, "tank", "c1", fingerprint)
     write(pool, "before")
     pool.post(f"{C1}/snapshots", {"name": "s1"})
@@ -109,7 +109,7 @@ def test_a_container_and_a_volume_go_to_another_pool_as_streams(pool: Daemon, fi
         pool.delete(url)
 
 
-def test_an_image_goes_though_its_container_has_no_room_left(pool: Daemon, fingerprint: str) -> None:
+def test_image_volume_is_deleted_while_its_clone_is_at_quota(pool: Daemon, fingerprint: str) -> None:
     create(pool, "tank", "c1", fingerprint, size="32MiB")
     pool.put(f"{C1}/state", {"action": "start"})
     fill = ["dd", "if=/dev/urandom", "of=/root/large", "bs=1M", "count=64"]
@@ -121,7 +121,7 @@ def test_an_image_goes_though_its_container_has_no_room_left(pool: Daemon, finge
 
 @pytest.fixture(scope="module")
 def cluster(directory: Path) -> Iterator[Cluster]:
-    """Two members: a third would take minutes in the lab."""
+    """Two members. A third would take minutes in the lab."""
     made = Cluster(directory / "c", 2, PREFIX + "c")
     try:
         yield made.start().form(storage_pools=[POOL], networks=[BRIDGE], profiles=[PROFILE])
@@ -129,7 +129,7 @@ def cluster(directory: Path) -> Iterator[Cluster]:
         made.stop()
 
 
-def test_a_move_to_another_member_sends_once_what_snapshots_share(cluster: Cluster, cluster_fingerprint: str) -> None:
+def test_member_move_sends_shared_data_once(cluster: Cluster, cluster_fingerprint: str) -> None:
     require_zfs()
     here, there = cluster.members
     for member in cluster.members:

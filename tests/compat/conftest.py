@@ -1,4 +1,4 @@
-"""LXD 5.0.2 and lxd-node side by side, for what they give each other."""
+"""Fixtures that run LXD 5.0.2 and lxd-node side by side for interoperability tests."""
 
 import os
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from tests.harness.lxd import Neighbours, find_lxd
 
 @pytest.fixture(scope="module")
 def neighbours(directory: Path) -> Iterator[Neighbours]:
-    """Both on one switch, each with a pool and a root disk in the default profile."""
+    """Both servers on one switch, each with a pool and a root disk in the default profile."""
     if find_lxd() is None:
         pytest.skip("no lxd on this host")
     made = Neighbours(directory, f"lx{os.getpid():x}", "10.97.0")
@@ -25,7 +25,7 @@ def neighbours(directory: Path) -> Iterator[Neighbours]:
 
 @pytest.fixture(scope="module")
 def peers(neighbours: Neighbours, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Daemon]:
-    """Both by their names, each with the busybox image as `bb`."""
+    """Both servers by name, each with the busybox image as `bb`."""
     file = tmp_path_factory.mktemp("image") / "bb.tar.gz"
     file.write_bytes(unified(assemble(find_busybox())))
     for one in neighbours.servers.values():

@@ -1,6 +1,8 @@
-"""What goes between LXD and lxd-node: containers, volumes and images, made with odd files and looked at afterwards.
+"""Containers, volumes and images to copy between LXD and lxd-node.
 
-Owns where each of the two keeps them; refuses to copy them."""
+Each class creates an object with unusual files and inspects it where either server stores it. The callers do the
+copying.
+"""
 
 import hashlib
 import random
@@ -19,10 +21,10 @@ _VOLUMES = "/1.0/storage-pools/default/volumes/custom"
 
 
 class Goods(Protocol):
-    """Something with a name that can be copied. `size`: MiB that do not compress."""
+    """A named object that can be copied between servers. `size` is the MiB of incompressible data to add."""
 
     copy: tuple[str, ...]
-    """Words of `lxc` for a copy, before source and target."""
+    """The `lxc` arguments for a copy, before the source and target."""
 
     def make(self, server: Daemon, size: int) -> None: ...
     def address(self, remote: str) -> str: ...
@@ -35,7 +37,7 @@ class Goods(Protocol):
 def _tree(path: Path, idmap: str) -> Tree:
     with seen_by(path, decode(idmap)) as root:
         tree = describe(root)
-    del tree["."]["times"]  # LXD touches it once all is there, also when it comes from another LXD.
+    del tree["."]["times"]  # LXD changes the root's timestamps after a transfer, even from another LXD.
     return tree
 
 
@@ -46,7 +48,7 @@ def _plant(path: Path, idmap: str, size: int) -> None:
 
 
 class Container:
-    """A container that has run, with a snapshot that differs from it."""
+    """A container that has been started and has a snapshot with different content."""
 
     def __init__(self, name: str, state: str) -> None:
         self._name, self._runs = name, state == "running"
@@ -91,7 +93,7 @@ class Container:
 
 
 class Volume:
-    """A custom volume that nobody uses, that a running container has, or that has a snapshot."""
+    """A custom volume that is unused, attached to a running container, or has a snapshot."""
 
     copy: tuple[str, ...] = ("storage", "volume", "copy")
 
@@ -123,7 +125,8 @@ class Volume:
         settings = {key: value for key, value in config.items() if not key.startswith("volatile.")}
         tree = _tree(self._path(server), config.get("volatile.idmap.last", ""))
         look = ("exec", "-T", f"{self._name}-user", "--", "stat", "-c", "%u:%g", "/data/odd/own")
-        inside = server.lxc(*look, check=False).stdout.decode().strip() or "1000:1001"  # Nobody has it: as it was made.
+        # Not attached: assume the original owners.
+        inside = server.lxc(*look, check=False).stdout.decode().strip() or "1000:1001"
         return {":": {"settings": settings}, "odd, inside": {"owners": inside}, **tree}
 
     def use(self, server: Daemon) -> None:
@@ -136,7 +139,7 @@ class Volume:
 
 
 class Image:
-    """An image of one file or of two."""
+    """A unified or split image."""
 
     copy: tuple[str, ...] = ("image", "copy")
 
@@ -145,7 +148,7 @@ class Image:
         self._fingerprint = ""
 
     def make(self, server: Daemon, size: int) -> None:
-        seed = int.from_bytes(self._name.encode())  # Each has a fingerprint of its own.
+        seed = int.from_bytes(self._name.encode())  # Gives each image its own fingerprint.
         parts = busybox.assemble(busybox.find_busybox(), padding=size or 1, seed=seed)
         halves = busybox.split(parts, squashfs=True) if self._state == "split" else (busybox.unified(parts),)
         self._fingerprint = hashlib.sha256(b"".join(halves)).hexdigest()
@@ -153,7 +156,7 @@ class Image:
             files = [Path(folder, str(number)) for number in range(len(halves))]
             for file, half in zip(files, halves, strict=True):
                 file.write_bytes(half)
-            # No property is added: `lxc` leaves those behind when it relays.
+            # Add no properties: `lxc` drops them in relay mode.
             server.lxc("image", "import", *map(str, files))
 
     def address(self, remote: str) -> str:
@@ -178,4 +181,4 @@ class Image:
 
 
 KINDS: dict[str, Callable[[str, str], Goods]] = {"container": Container, "volume": Volume, "image": Image}
-"""What makes each kind, of a name and a state."""
+"""The constructor of each kind, which takes a name and a state."""

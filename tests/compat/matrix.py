@@ -1,7 +1,8 @@
-"""What becomes of containers, volumes and images between LXD 5.0.2 and lxd-node, in each way in which `lxc` copies.
+"""Copy containers, volumes and images between LXD 5.0.2 and lxd-node in every transfer mode of `lxc`.
 
-`scripts/compare migration [WORD...]` prints a line for each way: `equal`, the words of the refusal, or what differs;
-then the same with each end killed in the middle. WORDs choose the ways that have them all."""
+`scripts/compare migration [WORD...]` prints one line per scenario: `equal`, the error message, or the differences. It
+then repeats the copies with each end killed midway. WORDs select the scenarios that contain all of them.
+"""
 
 import os
 import shutil
@@ -29,14 +30,14 @@ _STATES = {
 _MODES = ("pull", "push", "relay")
 _SERVERS = ("lxd", "lxd-node")
 _SLOW = 20_000
-"""kbit/s of the link while an end is killed."""
+"""Link speed in kbit/s for the scenarios that kill an end."""
 _SIZE, _MIDDLE = 10, 3 << 20
-"""MiB that are copied then, and bytes after which one dies."""
+"""MiB to copy in those scenarios, and the number of bytes after which the end is killed."""
 
 
 @dataclass(frozen=True)
 class Way:
-    """One line of the matrix; `killed` is the end that dies: "source", "target" or none."""
+    """One row of the matrix. `killed` is the end to kill: "source", "target" or empty."""
 
     kind: str
     state: str
@@ -55,7 +56,7 @@ class Way:
 
 
 def ways() -> Iterator[Way]:
-    """All that there are."""
+    """Yield all scenarios."""
     for kind, states in _STATES.items():
         for state, source, mode in product(states, _SERVERS, _MODES):
             yield Way(kind, state, source, mode)
@@ -64,7 +65,7 @@ def ways() -> Iterator[Way]:
 
 
 class Matrix:
-    """Goes the ways, one after the other, between two servers that have the image `bb`."""
+    """Runs scenarios in sequence between two servers that have the image `bb`."""
 
     def __init__(self, neighbours: Neighbours) -> None:
         self._neighbours = neighbours
@@ -75,7 +76,7 @@ class Matrix:
             self._client.lxc("remote", "add", *words)
 
     def go(self, way: Way) -> str:
-        """What became of it."""
+        """Run a scenario and describe its outcome."""
         self._count += 1
         goods: Goods = KINDS[way.kind](f"{way.kind}-{self._count}", way.state)
         source, target = (self._neighbours.servers[name] for name in (way.source, way.target))
@@ -87,7 +88,7 @@ class Matrix:
                 goods.remove(server)
 
     def _ask(self, way: Way, goods: Goods) -> str:
-        """The words of the refusal, or ""."""
+        """Run the copy and return its error message, or "" on success."""
         words = (*goods.copy, goods.address(way.source), goods.target(way.target), "--mode", way.mode)
         try:
             done = self._client.lxc(*words, check=False)
@@ -107,7 +108,7 @@ class Matrix:
         return f"differs once it is used: {differs}" if differs else "equal"
 
     def _break_off(self, way: Way, goods: Goods) -> str:
-        """Kills an end in the middle, and looks at what is left once it is back."""
+        """Kill one end midway, restart it and describe what is left."""
         source, target = (self._neighbours.servers[name] for name in (way.source, way.target))
         victim = source if way.killed == "source" else target
         was, before = goods.look(source), _kept(target)
@@ -119,7 +120,7 @@ class Matrix:
             victim.kill()
             words = asked.result()
         self._neighbours.revive(victim)
-        if not words:  # In a relay `lxc` has all of an image before it sends any.
+        if not words:  # In relay mode, `lxc` downloads the whole image before it uploads.
             return "done all the same"
         differs, left = lost(was, goods.look(source)), _left(target, before)
         found = [f"the source differs: {differs}"] * bool(differs) + [f"left: {', '.join(left)}"] * bool(left)
@@ -127,18 +128,18 @@ class Matrix:
 
 
 def _odd(tree: Tree) -> Tree:
-    """What does not change when it is used."""
+    """Return the entries that do not change when the object is used."""
     return {path: facts for path, facts in tree.items() if "odd" in path}
 
 
 def _kept(server: Daemon) -> set[str]:
-    """All volumes and files of images that a server has."""
+    """Return all volumes and image files on a server."""
     folders = (server.directory / "images", *(server.directory / "storage-pools/default").iterdir())
     return {str(path.relative_to(server.directory)) for folder in folders for path in folder.iterdir()}
 
 
 def _left(server: Daemon, before: set[str]) -> list[str]:
-    """What a server has more than before, a while after it lost the other one."""
+    """Wait for cleanup after the peer was lost, and return the files that remain beyond `before`."""
     try:
         within(15, "what came in half is gone", lambda: _kept(server) <= before)
     except AssertionError:
@@ -147,7 +148,7 @@ def _left(server: Daemon, before: set[str]) -> list[str]:
 
 
 def _go_all(matrix: Matrix, chosen: list[Way]) -> int:
-    """Prints a line for each way as it is gone; how many went wrong."""
+    """Run the scenarios, print a line for each and return the number of failures."""
     faults = 0
     for way in chosen:
         try:
@@ -160,7 +161,7 @@ def _go_all(matrix: Matrix, chosen: list[Way]) -> int:
 
 
 def main(words: list[str]) -> int:
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # So that nothing is left then, either.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # Clean up on SIGTERM too.
     chosen = [way for way in ways() if set(words) <= set(str(way).split())]
     folder = Path(tempfile.mkdtemp(prefix="lxd-node-matrix-"))
     folder.chmod(0o711)

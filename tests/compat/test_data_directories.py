@@ -1,7 +1,8 @@
-"""Data directories of released versions open for ever, with every document readable, and go on from there.
+"""The data directories of all released versions can be opened, fully read and written to.
 
-A folder per version: `raft/` of the first of three members (its history is behind its journal, as after a crash), a
-`backup` of the same moment, and the digests they had."""
+Each version has a directory with the `raft/` of the first of three members (its history lags its log, as after a
+crash), a `backup` from the same moment, and their digests.
+"""
 
 import importlib
 import json
@@ -28,7 +29,7 @@ VERSIONS = sorted(path for path in Path(__file__).parent.iterdir() if (path / "r
 
 
 def tables() -> dict[str, Table[Any]]:
-    """Every table of records that the program declares."""
+    """Return every database table that the daemon declares."""
     found: dict[str, Table[Any]] = {}
     for module in pkgutil.walk_packages(lxdnode.node.__path__, "lxdnode.node."):
         if module.name.endswith((".records", ".documents")):
@@ -38,7 +39,7 @@ def tables() -> dict[str, Table[Any]]:
 
 
 def read_all(state: State) -> set[str]:
-    """Decodes every document; the names of the tables that had some."""
+    """Decode and re-encode every record, and return the names of the tables in the state."""
     known = tables()
     view = View(state)
     for name in state.tables:
@@ -52,7 +53,7 @@ def read_all(state: State) -> set[str]:
 
 
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda path: path.name)
-def test_every_document_is_read_and_written_without_loss(version: Path) -> None:
+def test_every_record_round_trips_without_loss(version: Path) -> None:
     expected = json.loads((version / "expected.json").read_text())
     contents = recovery.read(version / "raft")
     assert (contents.state.digest(), contents.position.index) == (expected["digest"], expected["index"])
@@ -62,7 +63,7 @@ def test_every_document_is_read_and_written_without_loss(version: Path) -> None:
 
 
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda path: path.name)
-def test_the_history_is_told_from_its_beginning(version: Path) -> None:
+def test_history_is_complete(version: Path) -> None:
     contents = recovery.read(version / "raft")
     assert contents.disk is not None and next(archive.forwards(contents.disk, 0))
     wanted = ask({"since": "0"}, View(contents.state))
@@ -78,7 +79,7 @@ def test_the_history_is_told_from_its_beginning(version: Path) -> None:
 
 
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda path: path.name)
-async def test_a_log_of_that_version_goes_on(version: Path, tmp_path: Path) -> None:
+async def test_old_raft_log_accepts_new_commits(version: Path, tmp_path: Path) -> None:
     shutil.copytree(version / "raft", tmp_path / "raft")
     contents = recovery.read(tmp_path / "raft")
     draft = Draft(contents.state)

@@ -1,4 +1,4 @@
-"""Backups between LXD 5.0.2 and lxd-node, both ways, by the real client."""
+"""Backups between LXD 5.0.2 and lxd-node in both directions, using the real `lxc` client."""
 
 import os
 import subprocess
@@ -17,12 +17,12 @@ pytestmark = pytest.mark.slow
 CONFIGS = {"shared": {"user.note": "a: b"}, "privileged": {"security.privileged": "true"}}
 _LARGE = 16 << 20
 WORDS = {"shared": ["--compression", "zstd"], "privileged": []}
-"""With which the client exports."""
+"""Extra arguments for `lxc export`."""
 
 
 @pytest.mark.parametrize("kind", CONFIGS)
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")], ids=["from LXD", "to LXD"])
-def test_an_export_of_one_is_imported_by_the_other(
+def test_backup_is_imported_by_the_other_server(
     peers: dict[str, Daemon], tmp_path: Path, kind: str, source: str, target: str
 ) -> None:
     name, one, other = f"{kind}-of-{source}", peers[source], peers[target]
@@ -45,24 +45,26 @@ def test_an_export_of_one_is_imported_by_the_other(
     one.lxc("delete", name)
     other.lxc("export", name, f"{tmp_path}/back")
     other.lxc("delete", name)
-    if source == "lxd":  # What was never used has a time in the year 1 there.
+    if source == "lxd":  # LXD uses a timestamp in the year 1 for containers that were never used.
         one.lxc("import", _for(one, tmp_path / "back"))
         one.lxc("delete", name)
 
 
 def _for(reader: Daemon, backup: Path) -> str:
-    """The file that a server is given. LXD 5.0.2 reads a compressed one several times by one descriptor, and begins
-    again while the last decompressor is still being fed. Now and then the next one misses bytes, and LXD waits for
-    ever. So it gets the plain form."""
+    """Return the path of the backup to import on a server, decompressed for LXD.
+
+    LXD 5.0.2 reads a compressed backup several times through one descriptor and rewinds while the previous decompressor
+    is still reading. The next one sometimes misses bytes, and LXD hangs.
+    """
     if not isinstance(reader, Lxd):
         return str(backup)
     plain = backup.with_suffix(".tar")
-    subprocess.run(["zstd", "--decompress", "--quiet", backup, "-o", plain], check=True)  # It reads gzip as well.
+    subprocess.run(["zstd", "--decompress", "--quiet", backup, "-o", plain], check=True)  # zstd also reads gzip.
     return str(plain)
 
 
 def _pass_moments(server: Daemon, name: str, mark: Path) -> None:
-    """Has the mark of a container say 0 and 1 in its snapshots `s0` and `s1`, and 2 now."""
+    """Write 0 and 1 to the marker file for the snapshots `s0` and `s1`, and then write 2."""
     for moment in range(3):
         mark.write_text(str(moment))
         server.lxc("file", "push", "--uid", "1000", "--gid", "5", str(mark), f"{name}/root/mark")
@@ -72,8 +74,10 @@ def _pass_moments(server: Daemon, name: str, mark: Path) -> None:
 
 @pytest.fixture(scope="module")
 def optimized(peers: dict[str, Daemon], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """LXD's backup, as streams of btrfs, of a container `streams` whose mark says 0 and 1 in two snapshots, and 2; with
-    16 MiB that all of them have."""
+    """An optimized btrfs backup from LXD of the container `streams`.
+
+    The marker file reads 0 and 1 in its two snapshots and 2 in the container. All three share 16 MiB of data.
+    """
     lxd, folder = peers["lxd"], tmp_path_factory.mktemp("streams")
     lxd.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
     lxd.lxc("init", "bb", "streams", "--storage", "fast")
@@ -87,14 +91,14 @@ def optimized(peers: dict[str, Daemon], tmp_path_factory: pytest.TempPathFactory
 
 
 @pytest.mark.parametrize("driver", ["btrfs", "dir"])
-def test_an_optimized_export_of_lxd_is_imported(peers: dict[str, Daemon], optimized: Path, driver: str) -> None:
+def test_optimized_backup_from_lxd_is_imported(peers: dict[str, Daemon], optimized: Path, driver: str) -> None:
     server = peers["lxd-node"]
     server.post("/1.0/storage-pools", {"name": "fast", "driver": driver})
     try:
         before = server.get("/1.0/storage-pools/fast/resources")["space"]["used"]
         server.lxc("import", str(optimized))
         assert server.get("/1.0/containers/streams")["expanded_devices"]["root"]["pool"] == "fast"
-        if driver == "btrfs":  # The snapshots share what they have in common.
+        if driver == "btrfs":  # The snapshots share their common data.
             assert server.get("/1.0/storage-pools/fast/resources")["space"]["used"] - before < 2 * _LARGE
         assert _mark(server, "streams") == (b"2", "1000", "5")
         server.lxc("start", "streams")
@@ -110,7 +114,7 @@ def test_an_optimized_export_of_lxd_is_imported(peers: dict[str, Daemon], optimi
 
 @pytest.fixture
 def quick(peers: dict[str, Daemon]) -> Iterator[str]:
-    """A pool on btrfs that both have. It goes with the containers in it, so that a second try finds none."""
+    """A btrfs pool on both servers. Teardown also deletes the container, so that a retry starts clean."""
     for server in peers.values():
         server.lxc("storage", "create", "quick", "btrfs", "size=1GiB")
     yield "quick"
@@ -120,7 +124,7 @@ def quick(peers: dict[str, Daemon]) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("reader", ["lxd", "lxd-node"])
-def test_an_optimized_export_has_streams_that_both_read(
+def test_optimized_backup_is_imported_by_both_servers(
     peers: dict[str, Daemon], quick: str, tmp_path: Path, reader: str
 ) -> None:
     writer, other = peers["lxd-node"], peers[reader]
@@ -141,7 +145,7 @@ def test_an_optimized_export_has_streams_that_both_read(
 
 @pytest.fixture
 def tank(peers: dict[str, Daemon]) -> Iterator[str]:
-    """As `quick`, on ZFS."""
+    """Like `quick`, but on ZFS."""
     require_zfs()
     for name, server in peers.items():
         server.lxc("storage", "create", "tank", "zfs", "size=1GiB", f"zfs.pool_name=lxdn-{name}")
@@ -152,7 +156,7 @@ def tank(peers: dict[str, Daemon]) -> Iterator[str]:
 
 
 @pytest.mark.lab
-def test_streams_of_zfs_come_from_lxd_and_go_back(peers: dict[str, Daemon], tank: str, tmp_path: Path) -> None:
+def test_optimized_zfs_backup_round_trips_with_lxd(peers: dict[str, Daemon], tank: str, tmp_path: Path) -> None:
     lxd, server = peers["lxd"], peers["lxd-node"]
     lxd.lxc("init", "bb", "sent", "--storage", tank)
     _pass_moments(lxd, "sent", tmp_path / "mark")
@@ -175,7 +179,7 @@ def test_streams_of_zfs_come_from_lxd_and_go_back(peers: dict[str, Daemon], tank
 
 
 @pytest.mark.parametrize("driver", ["btrfs", "dir"])
-def test_a_daemon_that_falls_while_it_receives_streams_leaves_nothing(
+def test_crash_during_optimized_import_leaves_nothing_behind(
     peers: dict[str, Daemon], optimized: Path, driver: str
 ) -> None:
     server = peers["lxd-node"]
@@ -192,14 +196,14 @@ def test_a_daemon_that_falls_while_it_receives_streams_leaves_nothing(
 
 
 def _left(server: Daemon) -> list[Path]:
-    """What is there of an import that is under way, or broke off."""
+    """Return the temporary files of an import that is in progress or was interrupted."""
     assert server.process is not None
     state = Path(f"/proc/{server.process.pid}/root{server.directory}")
     return [*state.glob("streams/*"), *state.glob("storage-pools/fast/images/.*")]
 
 
 def _mark(daemon: Daemon, name: str) -> tuple[bytes, str, str]:
-    """(content, user, group) of the mark, as the container sees them."""
+    """Return the content, UID and GID of the marker file as the container sees them."""
     status, headers, body = daemon.request("GET", f"{_url(daemon, name)}/files?path=/root/mark")
     assert status == 200, body
     return body, headers["x-lxd-uid"], headers["x-lxd-gid"]

@@ -1,4 +1,4 @@
-"""Images between LXD 5.0.2 and lxd-node, each as the server from which the other downloads."""
+"""Image transfers between LXD 5.0.2 and lxd-node in both directions."""
 
 import json
 from pathlib import Path
@@ -16,7 +16,7 @@ IMAGES = "/1.0/images"
 
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")], ids=["from LXD", "to LXD"])
 @pytest.mark.parametrize("kind", ["unified", "split", "private"])
-def test_an_image_is_downloaded(neighbours: Neighbours, tmp_path: Path, source: str, target: str, kind: str) -> None:
+def test_image_is_downloaded(neighbours: Neighbours, tmp_path: Path, source: str, target: str, kind: str) -> None:
     servers = neighbours.servers
     one, other, parts = servers[source], servers[target], busybox.assemble(busybox.find_busybox())
     halves = busybox.split(parts, squashfs=True) if kind == "split" else (busybox.unified(parts),)
@@ -54,7 +54,7 @@ def test_an_image_is_downloaded(neighbours: Neighbours, tmp_path: Path, source: 
 @pytest.mark.parametrize("mode", ["push", "relay"])
 @pytest.mark.parametrize("kind", ["split", "unified"])
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")], ids=["from LXD", "to LXD"])
-def test_an_image_is_pushed(
+def test_image_is_pushed(
     neighbours: Neighbours, tmp_path: Path, source: str, target: str, kind: str, mode: str
 ) -> None:
     one, other, parts = neighbours.servers[source], neighbours.servers[target], busybox.assemble(busybox.find_busybox())
@@ -72,6 +72,6 @@ def test_an_image_is_pushed(
     client.lxc("image", "copy", "source:bb", "target:", "--copy-aliases", "--mode", mode)
     fingerprint = other.get(f"{IMAGES}/aliases/bb")["target"]
     told = other.get(f"{IMAGES}/{fingerprint}")["properties"]
-    assert "os" in told and (mode == "relay" or told["note"] == "x")  # The client relays files alone.
+    assert "os" in told and (mode == "relay" or told["note"] == "x")  # In relay mode the client copies only the files.
     for server in (one, other):
         server.delete(f"{IMAGES}/{fingerprint}")

@@ -1,4 +1,4 @@
-"""Containers, volumes and images between LXD 5.0.2 and lxd-node by the real client."""
+"""Migration of containers, volumes and images between LXD 5.0.2 and lxd-node, using the real `lxc` client."""
 
 import os
 from functools import partial
@@ -22,7 +22,7 @@ WAYS = [
     Way("volume", "with a snapshot", "lxd", "pull"),
     Way("image", "split", "lxd", "pull"),
 ]
-"""A few of those that `scripts/compare migration` goes."""
+"""A subset of the scenarios that `scripts/compare migration` runs."""
 
 
 @pytest.fixture(scope="module")
@@ -32,18 +32,18 @@ def matrix(neighbours: Neighbours, peers: dict[str, Daemon]) -> Matrix:
 
 
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: " ".join(str(way).split()))
-def test_what_goes_from_one_to_the_other_is_the_same_there(matrix: Matrix, way: Way) -> None:
+def test_copy_is_identical_on_target(matrix: Matrix, way: Way) -> None:
     assert matrix.go(way) == "equal"
 
 
 @pytest.mark.parametrize("killed", ["source", "target"])
-def test_what_breaks_off_leaves_the_source_alone(matrix: Matrix, killed: str) -> None:
+def test_interrupted_copy_leaves_source_unchanged(matrix: Matrix, killed: str) -> None:
     found = matrix.go(Way("container", "stopped", "lxd", "pull", killed))
     assert found == "nothing left, the source as it was; again: equal"
 
 
-def test_a_container_that_has_run_on_lxd_starts_here(peers: dict[str, Daemon]) -> None:
-    """Its files are shifted, and its volume has a mode that lets only their owner pass."""
+def test_container_that_ran_on_lxd_starts_on_lxd_node(peers: dict[str, Daemon]) -> None:
+    """Its files are shifted, and only their owner can traverse its volume."""
     lxd, ours, name = peers["lxd"], peers["lxd-node"], "has-run"
     for remote, server in peers.items():
         lxd.lxc("remote", "add", remote, f"unix://{server.socket}", check=False)
@@ -55,8 +55,8 @@ def test_a_container_that_has_run_on_lxd_starts_here(peers: dict[str, Daemon]) -
 
 
 @can
-def test_a_snapshot_brings_its_processes_to_lxd(peers: dict[str, Daemon]) -> None:
-    """From there they do not come: LXD's own mounts in the container are none that CRIU may look for on this host."""
+def test_stateful_snapshot_is_copied_to_lxd(peers: dict[str, Daemon]) -> None:
+    """The other direction does not work: CRIU may not look up LXD's own mounts on this host."""
     lxd, ours, name = peers["lxd"], peers["lxd-node"], "stateful"
     for remote, server in peers.items():
         lxd.lxc("remote", "add", remote, f"unix://{server.socket}", check=False)
@@ -69,8 +69,8 @@ def test_a_snapshot_brings_its_processes_to_lxd(peers: dict[str, Daemon]) -> Non
     assert (lxd.directory / f"storage-pools/default/containers-snapshots/{name}/s/state/inventory.img").exists()
 
 
-def test_a_volume_that_a_container_has_used_on_lxd_belongs_to_one_here(peers: dict[str, Daemon]) -> None:
-    """LXD shifts its files, and says so in its configuration."""
+def test_volume_shifted_by_lxd_has_correct_owners(peers: dict[str, Daemon]) -> None:
+    """LXD shifts the volume's files and records that in its configuration."""
     lxd, ours, name = peers["lxd"], peers["lxd-node"], "has-volume"
     for remote, server in peers.items():
         lxd.lxc("remote", "add", remote, f"unix://{server.socket}", check=False)
@@ -91,7 +91,7 @@ def test_a_volume_that_a_container_has_used_on_lxd_belongs_to_one_here(peers: di
 
 
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
-def test_a_block_volume_comes_with_its_snapshot(peers: dict[str, Daemon], source: str, target: str) -> None:
+def test_block_volume_is_copied_with_snapshot(peers: dict[str, Daemon], source: str, target: str) -> None:
     here, there = (partial(peers[server].lxc, "storage", "volume") for server in (source, target))
     old, new = (peers[one].mounted / "storage-pools/default/custom/default_disk/root.img" for one in (source, target))
     before, after = os.urandom(1 << 20), os.urandom(1 << 20)
@@ -110,7 +110,7 @@ def test_a_block_volume_comes_with_its_snapshot(peers: dict[str, Daemon], source
 
 @pytest.mark.extension("storage_api_remote_volume_snapshots")
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
-def test_a_volume_comes_with_its_snapshots_and_is_refreshed(peers: dict[str, Daemon], source: str, target: str) -> None:
+def test_volume_is_copied_with_snapshots_and_refreshed(peers: dict[str, Daemon], source: str, target: str) -> None:
     def folder(server: str) -> Path:
         [found] = (peers[server].mounted / "storage-pools/default/custom").glob("*kept")
         return found

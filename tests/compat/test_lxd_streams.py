@@ -1,4 +1,4 @@
-"""Containers between pools on btrfs of LXD 5.0.2 and lxd-node: they go as streams, and their snapshots share data."""
+"""Containers move between btrfs pools of LXD 5.0.2 and lxd-node as streams, and their snapshots share data."""
 
 import os
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ LARGE = os.urandom(20 << 20)
 
 @pytest.fixture(scope="module", autouse=True)
 def remotes(neighbours: Neighbours, peers: dict[str, Daemon]) -> None:
-    """The client of lxd-node knows both by their names."""
+    """Add both servers by name as remotes of lxd-node's client."""
     for name, address in neighbours.addresses.items():
         words = (name, f"https://{address}", "--accept-certificate", f"--password={PASSWORD}")
         peers["lxd-node"].lxc("remote", "add", *words)
@@ -25,7 +25,7 @@ def remotes(neighbours: Neighbours, peers: dict[str, Daemon]) -> None:
 
 @pytest.fixture(autouse=True)
 def pools(peers: dict[str, Daemon]) -> Iterator[None]:
-    """Both have a pool `fast`, which is new: btrfs frees what was deleted after a while."""
+    """A new pool `fast` on both servers for each test, because btrfs frees deleted data with a delay."""
     for server in peers.values():
         server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
     yield
@@ -34,7 +34,7 @@ def pools(peers: dict[str, Daemon]) -> Iterator[None]:
 
 
 def used(server: Daemon) -> int:
-    """Bytes that the pool holds."""
+    """Return the number of bytes used in the pool."""
     found: dict[str, dict[str, int]] = server.get("/1.0/storage-pools/fast/resources")
     return found["space"]["used"]
 
@@ -45,9 +45,7 @@ def read(server: Daemon, name: str) -> bytes:
 
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
 @pytest.mark.parametrize("runs", [False, True], ids=["stopped", "running"])
-def test_snapshots_share_their_data_on_the_other_server(
-    peers: dict[str, Daemon], source: str, target: str, runs: bool
-) -> None:
+def test_snapshots_share_data_on_target(peers: dict[str, Daemon], source: str, target: str, runs: bool) -> None:
     here, there, client = peers[source], peers[target], peers["lxd-node"]
     here.lxc("init", "bb", "c", "--storage", "fast")
     here.ask("POST", "/1.0/containers/c/files?path=/root/large", LARGE)
@@ -73,7 +71,7 @@ def test_snapshots_share_their_data_on_the_other_server(
 
 
 def volumes(server: Daemon, pool: str = "fast") -> tuple[Path, Path]:
-    """Those of the container `c` and of its snapshot `s`."""
+    """Return the paths of the volumes of the container `c` and its snapshot `s`."""
     if isinstance(server, Lxd):
         top = Path(f"/proc/{server.inside()[0]}/root{server.directory}/storage-pools/{pool}")
         return top / "containers/c", top / "containers-snapshots/c/s"
@@ -83,10 +81,10 @@ def volumes(server: Daemon, pool: str = "fast") -> tuple[Path, Path]:
 
 @pytest.mark.parametrize(("source", "target"), [("lxd", "lxd-node"), ("lxd-node", "lxd")])
 @pytest.mark.parametrize("way", ["copy", "backup"])
-def test_subvolumes_in_a_container_stay_subvolumes(
+def test_nested_subvolumes_are_preserved(
     peers: dict[str, Daemon], tmp_path: Path, source: str, target: str, way: str
 ) -> None:
-    """Such as those that a Docker makes inside."""
+    """Docker, for example, creates such subvolumes inside a container."""
     here, there = peers[source], peers[target]
     here.lxc("launch", "bb", "c", "--storage", "fast")
     try:
@@ -103,7 +101,7 @@ def test_subvolumes_in_a_container_stay_subvolumes(
             there.lxc("import", f"{tmp_path}/backup")
         assert [shape(volume) for volume in volumes(there)] == [NESTED, NESTED]
         assert len(LARGE) < used(there) - before < 2 * len(LARGE)
-        if (target, way) == ("lxd", "copy"):  # LXD cannot change the owners in a read-only one that it has received.
+        if (target, way) == ("lxd", "copy"):  # LXD cannot shift a read-only subvolume that it has received.
             there.lxc("config", "set", "c", "security.privileged", "true")
         there.lxc("start", "c")
         assert there.lxc("exec", "-T", "c", "--", "stat", "-c", "%u", "/a/x-y/b/file").stdout == b"0\n"
@@ -113,7 +111,7 @@ def test_subvolumes_in_a_container_stay_subvolumes(
             server.lxc("delete", "--force", "c", check=False)
 
 
-def test_subvolumes_in_a_backup_become_directories_on_another_driver(peers: dict[str, Daemon], tmp_path: Path) -> None:
+def test_nested_subvolumes_become_directories_on_other_driver(peers: dict[str, Daemon], tmp_path: Path) -> None:
     lxd, ours = peers["lxd"], peers["lxd-node"]
     lxd.lxc("init", "bb", "c", "--storage", "fast")
     try:

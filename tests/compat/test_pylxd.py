@@ -1,4 +1,4 @@
-"""What pylxd's documentation shows of containers, over TLS against a member that does not hold them."""
+"""The container operations in pylxd's documentation, over TLS to a member that does not host the containers."""
 
 import gc
 import json
@@ -22,10 +22,10 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.filterwarnings("ignore::DeprecationWarning:pylxd"),
     pytest.mark.filterwarnings("ignore::DeprecationWarning:ws4py"),
-    # pylxd leaves the sockets of a command to the collector, see the end of that test.
+    # pylxd leaves exec sockets to the garbage collector; see the end of the exec test.
     pytest.mark.filterwarnings("ignore:Exception ignored in. <ssl.SSLSocket:pytest.PytestUnraisableExceptionWarning"),
     pytest.mark.filterwarnings("ignore:unclosed <ssl.SSLSocket:ResourceWarning"),
-    # pylxd says so of each field that came after pylxd was written, or that it does not show.
+    # pylxd warns about every field that it does not know or does not expose.
     pytest.mark.filterwarnings("ignore:Attempted to set unknown attribute:UserWarning"),
 ]
 
@@ -34,7 +34,7 @@ PROFILE = {"name": "default", "devices": {"root": {"type": "disk", "path": "/", 
 
 @pytest.fixture(scope="module")
 def direct() -> Iterator[None]:
-    """Without the variables by which requests believes other authorities than the one that it is given."""
+    """Unset the variables that make requests use another CA bundle than the one it is given."""
     with pytest.MonkeyPatch.context() as patch:
         for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
             patch.delenv(name, raising=False)
@@ -43,7 +43,7 @@ def direct() -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def client(direct: None) -> Iterator[Any]:
-    """A client that has authenticated itself with m1 by the trust password; containers go to m2 by `target`."""
+    """A client authenticated with m1 by the trust password. Containers are placed on m2 with `target`."""
     folder = Path(tempfile.mkdtemp(prefix="lxdn-", dir="/tmp"))
     folder.chmod(0o711)
     first, second = (Daemon(folder / name, name=name) for name in ("m1", "m2"))
@@ -88,7 +88,7 @@ def client(direct: None) -> Iterator[Any]:
 
 @pytest.fixture
 def container(client: Any, request: pytest.FixtureRequest) -> Iterator[Any]:
-    """A container on m2 that is stopped, named after the test."""
+    """A stopped container on m2, named after the test."""
     name = request.node.name.removeprefix("test_").replace("_", "-")[:30].strip("-")
     config = {"name": name, "source": {"type": "image", "alias": "busybox"}}
     made = client.containers.create(config, wait=True, target="m2")
@@ -101,7 +101,7 @@ def container(client: Any, request: pytest.FixtureRequest) -> Iterator[Any]:
         made.delete(wait=True)
 
 
-def test_containers_are_listed_got_and_deleted(client: Any, container: Any) -> None:
+def test_container_list_get_and_delete(client: Any, container: Any) -> None:
     assert client.containers.exists(container.name)
     assert [one.name for one in client.containers.all()] == [container.name]
     found = client.containers.get(container.name)
@@ -112,13 +112,13 @@ def test_containers_are_listed_got_and_deleted(client: Any, container: Any) -> N
         client.containers.get(container.name)
 
 
-def test_an_empty_container_is_made_of_nothing(client: Any) -> None:
+def test_empty_container_is_created(client: Any) -> None:
     empty = client.containers.create({"name": "empty", "source": {"type": "none"}}, wait=True)
     assert empty.status == "Stopped"
     empty.delete(wait=True)
 
 
-def test_a_container_starts_freezes_restarts_and_stops(container: Any) -> None:
+def test_container_start_freeze_restart_and_stop(container: Any) -> None:
     for action, status in (
         (container.start, "Running"),
         (container.freeze, "Frozen"),
@@ -148,7 +148,7 @@ def test_a_container_is_renamed(client: Any, container: Any) -> None:
     client.containers.get("another-name").delete(wait=True)
 
 
-def test_commands_run_with_input_output_and_environment(container: Any) -> None:
+def test_exec_with_input_output_and_environment(container: Any) -> None:
     container.start(wait=True)
     done = container.execute(
         ["sh", "-c", "cat; echo $COLOUR; echo wrong >&2; exit 3"], {"COLOUR": "blue"}, stdin_payload="in\n"
@@ -163,7 +163,7 @@ def test_commands_run_with_input_output_and_environment(container: Any) -> None:
     gc.collect()
 
 
-def test_files_go_in_and_out(container: Any, tmp_path: Path) -> None:
+def test_file_push_pull_and_delete(container: Any, tmp_path: Path) -> None:
     container.files.put("/tmp/one", b"\x00\xffdata", mode=0o640, uid=7, gid=8)
     assert container.files.get("/tmp/one") == b"\x00\xffdata"
     container.files.mk_dir("/tmp/made", mode=0o755)
@@ -179,7 +179,7 @@ def test_files_go_in_and_out(container: Any, tmp_path: Path) -> None:
         container.files.get("/tmp/one")
 
 
-def test_snapshots_are_made_renamed_restored_and_deleted(container: Any) -> None:
+def test_snapshot_create_rename_restore_and_delete(container: Any) -> None:
     container.files.put("/tmp/kept", b"before")
     snapshot = container.snapshots.create("first", stateful=False, wait=True)
     assert [one.name for one in container.snapshots.all()] == ["first"]
@@ -192,8 +192,8 @@ def test_snapshots_are_made_renamed_restored_and_deleted(container: Any) -> None
     assert container.snapshots.all() == []
 
 
-def test_a_snapshot_is_published(client: Any, container: Any) -> None:
-    """Container.publish is not tried: pylxd takes its type from a field that came after the API's level."""
+def test_snapshot_is_published(client: Any, container: Any) -> None:
+    """Container.publish is not tested: pylxd takes its type from a field that is newer than the API baseline."""
     snapshot = container.snapshots.create("first", wait=True)
     image = snapshot.publish(public=True, wait=True)
     assert client.images.get(image.fingerprint).public is True

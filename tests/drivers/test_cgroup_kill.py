@@ -1,4 +1,4 @@
-"""All processes of real control groups are killed."""
+"""Killing all processes in real cgroups."""
 
 import os
 import signal
@@ -25,15 +25,15 @@ def made(layout: Layout) -> Iterator[Groups]:
         remove(layout, [name])
 
 
-def test_groups_that_have_gone_have_nothing_to_kill() -> None:
-    """The monitor removes them when an init that was slow has ended after all."""
+def test_kill_ignores_removed_cgroups() -> None:
+    """The monitor removes the cgroups when a slow init finally exits."""
     with made(detect()) as groups:
         groups.remove([groups.name])
         groups.kill()
 
 
-def test_a_process_that_the_kernel_misses_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In most kernels `cgroup.kill` misses one whose first thread has ended. Here it misses all."""
+def test_process_missed_by_cgroup_kill_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On most kernels `cgroup.kill` misses a process whose main thread has exited. Here it misses all."""
     if (unified := detect().unified) is None:
         pytest.skip("needs version 2 of control groups")
     write = cgroup._write

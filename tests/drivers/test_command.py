@@ -1,4 +1,4 @@
-"""What the tools of the host say when they fail."""
+"""Error messages of failed external commands."""
 
 import subprocess
 from collections.abc import Iterator
@@ -21,23 +21,23 @@ def small(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", folder], check=True)
 
 
-async def test_a_full_disk_is_told_in_one_line(tmp_path: Path, small: Path) -> None:
+async def test_enospc_is_reported_in_one_line(tmp_path: Path, small: Path) -> None:
     source = tmp_path / "source"
     source.mkdir()
     (source / "large").write_bytes(b"x" * (1 << 20))
-    with pytest.raises(DriverError, match=r"^rsync failed: No space left on device: make room there$"):
+    with pytest.raises(DriverError, match=r"^rsync failed: No space left on device: free up disk space$"):
         await tree.copy(source, small)
 
 
-async def test_a_tool_that_talks_without_end_fills_no_file() -> None:
-    """rsync repeats whatever the other server tells it."""
+async def test_captured_stderr_is_bounded() -> None:
+    """rsync repeats whatever the remote server sends it."""
     script = "head -c 20M /dev/zero >&2; echo reason >&2; stat -Lc %s /dev/stderr; exit 1"
     with pytest.raises(DriverError, match="^talking failed: .*reason$"):
         async with command.running("sh", "-c", script, name="talking", stdout=subprocess.PIPE) as tool:
             assert tool.stdout is not None and int(await tool.stdout.receive_some()) < 1 << 20
 
 
-async def test_the_last_of_many_words_are_told() -> None:
+async def test_error_includes_tail_of_stderr() -> None:
     with pytest.raises(DriverError, match="\n99999\n100000$"):
         async with command.running("sh", "-c", "seq 100000 >&2; exit 1", name="counting"):
             pass

@@ -1,4 +1,4 @@
-"""Virtual functions of a real network card, lent to a network namespace and brought back (scripts/lab has a card)."""
+"""Passthrough of SR-IOV virtual functions to a network namespace. Needs an SR-IOV NIC, as in scripts/lab."""
 
 import json
 import os
@@ -27,7 +27,7 @@ HWADDR = "00:16:3e:00:00:51"
 
 @pytest.fixture
 def card() -> Iterator[str]:
-    """The interface of a card that shows no functions yet."""
+    """The interface name of a physical function that has no virtual functions enabled."""
     count = CARDS[0] / "device/sriov_numvfs"
     count.write_text("0")
     yield CARDS[0].name
@@ -35,14 +35,14 @@ def card() -> Iterator[str]:
 
 
 def shown() -> dict[str, Any]:
-    """The interfaces of the host as `ip` tells them, by name, without what says nothing of how they are set."""
+    """Return the settings of the host's interfaces by name, as `ip` reports them."""
     told = json.loads(subprocess.run(["ip", "-j", "link"], capture_output=True, check=True).stdout)
     kept = ("address", "mtu", "vfinfo_list")
     return {one["ifname"]: {key: one[key] for key in kept if key in one} for one in told}
 
 
 @pytest.mark.extension("network_sriov")
-def test_a_function_is_lent_with_its_settings_and_comes_back_whole(card: str, tmp_path: Path) -> None:
+def test_virtual_function_is_configured_and_restored(card: str, tmp_path: Path) -> None:
     entry = {"type": "nic", "nictype": "sriov", "parent": card, "name": "inside0", "hwaddr": HWADDR, "vlan": "5"}
     directory = tmp_path / "one"
     directory.mkdir()
@@ -74,7 +74,7 @@ def test_a_function_is_lent_with_its_settings_and_comes_back_whole(card: str, tm
 
     nic, guest = lend(**{"security.mac_filtering": "true"})
     assert settings() == (HWADDR, 5, True)
-    os.kill(guest.pid, signal.SIGKILL)  # Nobody brings the interface back but the kernel.
+    os.kill(guest.pid, signal.SIGKILL)  # Only the kernel returns the interface to the host.
     guest.wait()
     leftovers.remove(directory)
     assert shown() == free

@@ -1,4 +1,4 @@
-"""What mounts of ours, and tools of ours, leave alone on the host."""
+"""The daemon's mounts and external commands must not affect the host."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mounts are root's")
 
 @pytest.fixture
 def shared(tmp_path: Path) -> Iterator[Path]:
-    """A mount that tells others like it what is mounted below, as systemd makes `/`."""
+    """A mount with shared propagation, like `/` under systemd."""
     path = tmp_path / "shared"
     path.mkdir()
     run("mount", "-t", "tmpfs", "none", str(path))
@@ -34,9 +34,7 @@ def shared(tmp_path: Path) -> Iterator[Path]:
     ],
     ids=["read-only disk", "root"],
 )
-def test_the_end_of_a_container_unmounts_nothing_of_the_host(
-    shared: Path, tmp_path: Path, give: Callable[[Path, Path], None]
-) -> None:
+def test_unmount_does_not_propagate_to_host(shared: Path, tmp_path: Path, give: Callable[[Path, Path], None]) -> None:
     places = [shared / "before", shared / "after"]
     for place in places:
         place.mkdir()
@@ -47,7 +45,7 @@ def test_the_end_of_a_container_unmounts_nothing_of_the_host(
     assert all(place.is_mount() for place in places)
 
 
-async def test_a_tool_changes_nothing_of_the_kernel() -> None:
+async def test_sandbox_cannot_write_sysctls() -> None:
     pattern = "/proc/sys/kernel/core_pattern"
     with pytest.raises(DriverError, match="Read-only file system"):
         await jail.run("sh", "-c", f'read -r now <{pattern}; echo "$now" >{pattern}')

@@ -1,4 +1,4 @@
-"""Owners of whole trees, where the kernel maps them by the mount and where files must be changed."""
+"""Shifting the ownership of directory trees, and probing for ID-mapped mounts."""
 
 import errno
 import os
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="owners are root's to 
 
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
-    """A tree with files of several owners, a link that leads out, and a set-user-id program."""
+    """A tree with files of several owners, a symlink that points outside it and a setuid program."""
     root = tmp_path / "rootfs"
     (root / "home/user").mkdir(parents=True)
     (root / "home/user/file").write_text("x")
@@ -33,7 +33,7 @@ def tree(tmp_path: Path) -> Path:
 
 
 def owners(root: Path) -> dict[str, tuple[int, int, int]]:
-    """Owner, group and mode of everything, by relative path."""
+    """Return the owner, group and mode of every file by relative path."""
     found = {}
     for path in (root, *root.rglob("*")):
         status = path.lstat()
@@ -41,7 +41,7 @@ def owners(root: Path) -> dict[str, tuple[int, int, int]]:
     return found
 
 
-def test_a_tree_is_shifted_and_back(tree: Path) -> None:
+def test_shift_round_trip(tree: Path) -> None:
     before, outside = owners(tree), Path("/etc/passwd").stat()
     entries = Range(500_000, 65_536).whole()
     shift(tree, (), entries)
@@ -51,8 +51,8 @@ def test_a_tree_is_shifted_and_back(tree: Path) -> None:
     assert Path("/etc/passwd").stat().st_uid == outside.st_uid
 
 
-def test_acls_and_capabilities_come_along(tree: Path) -> None:
-    """A program keeps its capabilities, which are those of the container's root user then."""
+def test_shift_includes_acls_and_file_capabilities(tree: Path) -> None:
+    """A program keeps its file capabilities, which then belong to container root."""
     program, entries = tree / "home/user/file", Range(500_000, 65_536).whole()
     run("setfacl", "-m", "u:7:r,g:8:rw", str(program))
     run("setfacl", "-d", "-m", "g:4:rx", str(tree / "home"))
@@ -67,7 +67,7 @@ def test_acls_and_capabilities_come_along(tree: Path) -> None:
     assert run("getcap", "-n", str(program)).endswith("cap_net_raw=ep\n")
 
 
-def test_directories_may_be_as_deep_as_anybody_likes(tree: Path) -> None:
+def test_shift_handles_very_deep_trees(tree: Path) -> None:
     bottom = os.open(tree, os.O_RDONLY)
     for _ in range(3000):
         os.mkdir("d", dir_fd=bottom)
@@ -79,15 +79,16 @@ def test_directories_may_be_as_deep_as_anybody_likes(tree: Path) -> None:
     run("rm", "-r", str(tree))
 
 
-def test_a_file_with_two_names_is_shifted_once(tree: Path) -> None:
+def test_hard_linked_file_is_shifted_once(tree: Path) -> None:
     (tree / "home/other").hardlink_to(tree / "home/user/file")
     shift(tree, (), Range(500_000, 1_000_000).whole())
     assert owners(tree)["home/other"][:2] == (501_000, 501_001)
 
 
 @pytest.mark.parametrize("forth", [True, False])
-def test_a_shift_that_broke_off_is_finished(tree: Path, forth: bool) -> None:
-    entries = Range(500_000, 1_000_000).whole()  # It holds its own host ids: twice shifted is no error.
+def test_interrupted_shift_is_resumed(tree: Path, forth: bool) -> None:
+    # The range includes its own host IDs, so a double shift raises no error.
+    entries = Range(500_000, 1_000_000).whole()
     old, new = ((), entries) if forth else (entries, ())
     if not forth:
         shift(tree, (), entries)
@@ -98,8 +99,8 @@ def test_a_shift_that_broke_off_is_finished(tree: Path, forth: bool) -> None:
     assert owners(tree) == {path: (uid + move, gid + move, mode) for path, (uid, gid, mode) in before.items()}
 
 
-def test_what_a_map_does_not_hold_stays_as_it_is(tree: Path) -> None:
-    """A file of a user above the range of an isolated container is there again for the one that has made it."""
+def test_unmapped_ids_are_left_unchanged(tree: Path) -> None:
+    """A file whose UID is beyond an isolated container's range keeps its owner for a wider map."""
     wide, narrow = Range(500_000, 1_000_000).whole(), Range(700_000, 65_536).whole()
     os.chown(tree / "home", 70_000, 0)
     before = owners(tree)
@@ -111,15 +112,15 @@ def test_what_a_map_does_not_hold_stays_as_it_is(tree: Path) -> None:
     assert owners(tree)["home"][:2] == (570_000, 500_000)
 
 
-def test_the_kernel_is_asked_whether_it_can_map_owners(tmp_path: Path) -> None:
+def test_idmapped_mount_support_is_probed(tmp_path: Path) -> None:
     assert can_map(Path("/dev/shm"))
     assert can_map(tmp_path)
     with unmappable(tmp_path) as mounted:
         assert not can_map(mounted)
 
 
-def test_capabilities_that_cannot_be_read_hold_nothing_up(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Older kernels let any account give its file empty ones, and then answer so."""
+def test_shift_ignores_unreadable_file_capabilities(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Older kernels let any user set empty capabilities on a file, and reading them then fails with EINVAL."""
 
     def refuse(*arguments: object, **options: object) -> bytes:
         raise OSError(errno.EINVAL, "Invalid argument")
@@ -130,8 +131,8 @@ def test_capabilities_that_cannot_be_read_hold_nothing_up(tree: Path, monkeypatc
     assert owners(tree)["su"] == (500_000, 500_000, 0o4755)
 
 
-def test_a_long_map_does_not_multiply_the_work_for_long_acls(tmp_path: Path) -> None:
-    """Another server chooses both. An empty file took a quarter of a second, and a daemon that starts waits for all."""
+def test_shift_of_long_acls_with_long_idmap_is_fast(tmp_path: Path) -> None:
+    """A remote server chooses both, and daemon startup waits for the shift. Regression: 0.25 s per file."""
     long = tuple(Entry(True, True, Hostid=1000 + 2 * number, Nsid=number, Maprange=1) for number in range(680))
 
     def acl(users: range) -> bytes:
@@ -147,8 +148,8 @@ def test_a_long_map_does_not_multiply_the_work_for_long_acls(tmp_path: Path) -> 
     assert os.getxattr(tmp_path / "0", "system.posix_acl_access") == acl(range(280, 680))
 
 
-def test_the_names_of_many_files_are_not_kept_in_memory(tmp_path: Path) -> None:
-    """Each link took a kilobyte of the daemon's, also at each of its starts while the shift was unfinished."""
+def test_shift_memory_does_not_grow_with_hard_links(tmp_path: Path) -> None:
+    """Regression: each link cost 1 kB, again at every daemon startup while the shift was unfinished."""
     (tmp_path / "file").touch()
     for number in range(5000):
         os.link(tmp_path / "file", tmp_path / f"\U0001f600{number:0250}")

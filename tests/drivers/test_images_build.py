@@ -1,4 +1,4 @@
-"""The project's own image: reproducible, and readable by what reads every image."""
+"""The project's busybox image is reproducible and can be read by the regular image code."""
 
 import hashlib
 import io
@@ -22,13 +22,13 @@ def parts() -> busybox.Parts:
         pytest.skip(str(missing))
 
 
-def test_equal_input_gives_equal_bytes(parts: busybox.Parts) -> None:
+def test_image_build_is_reproducible(parts: busybox.Parts) -> None:
     again = busybox.assemble(busybox.find_busybox())
     assert busybox.unified(parts) == busybox.unified(again)
     assert busybox.split(parts, squashfs=True) == busybox.split(again, squashfs=True)
 
 
-def test_another_seed_of_padding_gives_another_image() -> None:
+def test_padding_seed_changes_fingerprint() -> None:
     found = busybox.find_busybox()
     first, second = (
         hashlib.sha256(busybox.unified(busybox.assemble(found, padding=1, seed=seed))).hexdigest() for seed in (1, 2)
@@ -36,7 +36,7 @@ def test_another_seed_of_padding_gives_another_image() -> None:
     assert first != second
 
 
-async def test_a_unified_image_unpacks_with_its_owners_and_modes(parts: busybox.Parts, tmp_path: Path) -> None:
+async def test_unified_image_unpacks_with_owners_and_modes(parts: busybox.Parts, tmp_path: Path) -> None:
     image, target = tmp_path / "image", tmp_path / "container"
     image.write_bytes(busybox.unified(parts))
     target.mkdir()
@@ -50,7 +50,7 @@ async def test_a_unified_image_unpacks_with_its_owners_and_modes(parts: busybox.
 
 
 @pytest.mark.parametrize("squashfs", [False, True])
-async def test_a_split_image_unpacks_into_the_same_tree(parts: busybox.Parts, tmp_path: Path, squashfs: bool) -> None:
+async def test_split_image_unpacks_to_same_tree(parts: busybox.Parts, tmp_path: Path, squashfs: bool) -> None:
     halves = [tmp_path / "metadata", tmp_path / "rootfs"]
     for path, content in zip(halves, busybox.split(parts, squashfs=squashfs), strict=True):
         path.write_bytes(content)
@@ -73,7 +73,7 @@ async def test_a_split_image_unpacks_into_the_same_tree(parts: busybox.Parts, tm
         (["lzma"], ".tar.lzma"),
     ],
 )
-async def test_every_compression_is_told_by_its_bytes(
+async def test_compression_is_detected_from_content(
     parts: busybox.Parts, tmp_path: Path, compress: list[str], extension: str
 ) -> None:
     image = tmp_path / "image"
@@ -86,7 +86,7 @@ async def test_every_compression_is_told_by_its_bytes(
     await unpack(image, target)
 
 
-async def test_an_image_may_be_packed_from_within_its_folder(parts: busybox.Parts, tmp_path: Path) -> None:
+async def test_image_with_dot_slash_paths_is_accepted(parts: busybox.Parts, tmp_path: Path) -> None:
     folder, image, target = tmp_path / "folder", tmp_path / "image", tmp_path / "container"
     folder.mkdir()
     target.mkdir()
@@ -97,7 +97,7 @@ async def test_an_image_may_be_packed_from_within_its_folder(parts: busybox.Part
     await unpack(image, target)
 
 
-async def test_what_is_no_image_is_refused_with_lxds_words(tmp_path: Path) -> None:
+async def test_invalid_image_is_rejected_with_lxd_messages(tmp_path: Path) -> None:
     image, target = tmp_path / "image", tmp_path / "container"
     target.mkdir()
     image.write_bytes(b"hello")
@@ -110,14 +110,14 @@ async def test_what_is_no_image_is_refused_with_lxds_words(tmp_path: Path) -> No
         await unpack(image, target)
 
 
-async def test_a_metadata_file_without_end_is_not_read_into_memory(tmp_path: Path) -> None:
+async def test_oversized_metadata_is_rejected(tmp_path: Path) -> None:
     image = tmp_path / "image"
     image.write_bytes(busybox.archive([busybox.Entry("metadata.yaml", 0o644, b"#" * (2 << 20))]))
     with pytest.raises(DriverError, match=r"Could not extract image metadata.yaml from tar"):
         await metadata.read(image)
 
 
-async def test_a_rootfs_that_is_a_link_does_not_lead_out(tmp_path: Path) -> None:
+async def test_rootfs_symlink_is_not_followed(tmp_path: Path) -> None:
     outside, target = tmp_path / "outside", tmp_path / "container"
     outside.mkdir()
     target.mkdir()

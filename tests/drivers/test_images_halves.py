@@ -1,4 +1,4 @@
-"""A fingerprint does not say where the first half of an image ends. Only its maker's cut is taken."""
+"""A split image's fingerprint does not fix where the metadata file ends. Only the true boundary is accepted."""
 
 import bz2
 import gzip
@@ -16,7 +16,7 @@ Compress = Callable[[bytes], bytes]
 _METADATA = [Entry("metadata.yaml", 0o644, b"x"), Entry("notes", 0o644, b"x")]
 _ROOT = archive([Entry("first", 0o644, b"BZ"), Entry("second", 0o644, b"x")])
 _MEMBER = 1024
-"""Bytes of a small file in a tarball."""
+"""Number of bytes that a small file occupies in a tarball."""
 compressions = pytest.mark.parametrize("compress", [bytes, bz2.compress, gzip.compress, lzma.compress])
 
 
@@ -27,36 +27,36 @@ async def check(folder: Path, whole: bytes, cut: int | None) -> None:
 
 
 @compressions
-async def test_the_makers_cut_is_taken(tmp_path: Path, compress: Compress) -> None:
+async def test_original_boundary_is_accepted(tmp_path: Path, compress: Compress) -> None:
     first = compress(archive(_METADATA))
     await check(tmp_path, first + _ROOT, len(first))
 
 
 @compressions
 @pytest.mark.parametrize("late", [512, _MEMBER])
-async def test_a_late_cut_is_refused(tmp_path: Path, compress: Compress, late: int) -> None:
-    """The root would lack its first files, or be an archive that it has in it."""
+async def test_late_boundary_is_rejected(tmp_path: Path, compress: Compress, late: int) -> None:
+    """The rootfs would lack its first files, or be replaced by an archive that it contains."""
     first = compress(archive(_METADATA))
-    with pytest.raises(DriverError, match="not whole"):
+    with pytest.raises(DriverError, match="split image is incomplete"):
         await check(tmp_path, first + _ROOT, len(first) + late)
 
 
-async def test_a_cut_that_is_late_by_less_than_a_block_is_refused(tmp_path: Path) -> None:
+async def test_boundary_late_by_less_than_a_block_is_rejected(tmp_path: Path) -> None:
     first = archive(_METADATA)
-    with pytest.raises(DriverError, match="not whole"):
+    with pytest.raises(DriverError, match="split image is incomplete"):
         await check(tmp_path, first + b"xBZ", len(first) + 1)
 
 
-async def test_a_cut_between_two_files_of_the_first_half_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(DriverError, match="not whole"):
+async def test_boundary_inside_metadata_tarball_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(DriverError, match="split image is incomplete"):
         await check(tmp_path, archive(_METADATA) + _ROOT, _MEMBER)
 
 
 @pytest.mark.parametrize("name", ["rootfs", "templates/rootfs"])
-async def test_a_first_half_does_not_pass_for_a_whole_image(tmp_path: Path, name: str) -> None:
+async def test_split_image_is_rejected_as_unified_image(tmp_path: Path, name: str) -> None:
     with pytest.raises(DriverError, match="missing a rootfs"):
         await check(tmp_path, archive([*_METADATA, Entry(name)]) + _ROOT, None)
 
 
-async def test_a_whole_image_may_have_an_empty_root(tmp_path: Path) -> None:
+async def test_unified_image_may_have_empty_rootfs(tmp_path: Path) -> None:
     await check(tmp_path, archive([*_METADATA, Entry("rootfs")]), None)

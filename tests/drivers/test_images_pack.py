@@ -1,4 +1,4 @@
-"""A volume becomes an image: whole, readable by what reads every image, and the same again (spec/containers.md 11)."""
+"""Packing a volume into a complete, reproducible image that the regular image code can read."""
 
 import os
 import time
@@ -40,7 +40,7 @@ async def packed(volume: Path, compressor: str, shifted: IdMap = ()) -> bytes:
 @pytest.mark.parametrize(
     ("compressor", "extension"), [("gzip", ".tar.gz"), ("xz", ".tar.xz"), ("bzip2", ".tar.bz2"), ("none", ".tar")]
 )
-async def test_what_was_packed_is_unpacked(volume: Path, tmp_path: Path, compressor: str, extension: str) -> None:
+async def test_pack_unpack_round_trip(volume: Path, tmp_path: Path, compressor: str, extension: str) -> None:
     image, target = tmp_path / "image", tmp_path / "target"
     image.write_bytes(await packed(volume, compressor))
     target.mkdir()
@@ -54,9 +54,7 @@ async def test_what_was_packed_is_unpacked(volume: Path, tmp_path: Path, compres
     assert not (target / "backup.yaml").exists()
 
 
-async def test_owners_that_are_shifted_on_the_disk_are_the_containers_in_the_image(
-    volume: Path, tmp_path: Path
-) -> None:
+async def test_pack_unshifts_owners(volume: Path, tmp_path: Path) -> None:
     for path, uid, gid in (("", 100_000, 100_000), ("file", 101_000, 100_005), ("link", 100_007, 5)):
         os.chown(volume / "rootfs" / path, uid, gid, follow_symlinks=False)
     image, target = tmp_path / "image", tmp_path / "target"
@@ -68,15 +66,15 @@ async def test_owners_that_are_shifted_on_the_disk_are_the_containers_in_the_ima
     assert (volume / "rootfs/file").stat().st_uid == 101_000
 
 
-async def test_equal_content_gives_equal_bytes(volume: Path) -> None:
+async def test_pack_is_reproducible(volume: Path) -> None:
     first = await packed(volume, "gzip")
     file = volume / "rootfs/file"
-    os.utime(file, ns=(time.time_ns() + 10**11, file.stat().st_mtime_ns))  # it was only read
+    os.utime(file, ns=(time.time_ns() + 10**11, file.stat().st_mtime_ns))  # Change only the access time.
     assert await packed(volume, "gzip") == first
 
 
 def write_in_the_middle(file: Path, data: bytes) -> None:
-    """Makes a file of 10 TiB that has nothing but `data` in it."""
+    """Create a sparse 10 TiB file that contains only `data`."""
     with open(file, "wb") as disk:
         disk.truncate(10 * 2**40)
         disk.seek(2**40)
@@ -89,7 +87,7 @@ def read_in_the_middle(file: Path, length: int) -> bytes:
         return disk.read(length)
 
 
-async def test_holes_are_not_written_out(volume: Path, tmp_path: Path) -> None:
+async def test_pack_preserves_sparse_files(volume: Path, tmp_path: Path) -> None:
     write_in_the_middle(volume / "rootfs/disk", b"data")
     image, target = tmp_path / "image", tmp_path / "target"
     image.write_bytes(await packed(volume, "none"))
@@ -103,11 +101,11 @@ async def test_holes_are_not_written_out(volume: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("compressor", ["no-such-tool", "/bin/gzip"])
-async def test_a_program_that_is_not_on_path_is_refused(volume: Path, compressor: str) -> None:
+async def test_compressor_must_be_a_name_on_path(volume: Path, compressor: str) -> None:
     with pytest.raises(DriverError, match="executable file not found in"):
         await packed(volume, compressor)
 
 
-async def test_a_volume_that_cannot_be_read_is_named(tmp_path: Path) -> None:
-    with pytest.raises(DriverError, match="missing cannot be opened: No such file or directory"):
+async def test_error_names_unreadable_volume(tmp_path: Path) -> None:
+    with pytest.raises(DriverError, match="Failed to open .*missing: No such file or directory"):
         await packed(tmp_path / "missing", "none")

@@ -1,4 +1,4 @@
-"""Templates of an image are rendered into the container's files, and nowhere else."""
+"""Image templates are rendered into the container's files and nowhere else."""
 
 import os
 import subprocess
@@ -27,7 +27,7 @@ def volume(tmp_path: Path) -> Path:
 
 
 def render(volume: Path, text: str, *triggers: str, path: str = "/etc/made", more: str = "") -> str:
-    """Renders one template whose `when` is create and start, and returns the file."""
+    """Render one template whose triggers are create and start, and return the content of its target file."""
     (volume / "templates/t.tpl").write_text(text)
     (volume / "metadata.yaml").write_text(
         f"architecture: x86_64\ncreation_date: 1\ntemplates:\n  {path}:\n    when: [create, start]\n"
@@ -39,24 +39,24 @@ def render(volume: Path, text: str, *triggers: str, path: str = "/etc/made", mor
     return made.read_text() if made.exists() else ""
 
 
-def test_a_template_sees_the_container(volume: Path) -> None:
+def test_template_context_variables(volume: Path) -> None:
     text = "{{ container.name }} {{ trigger }} {{ path }} {{ properties.greeting }} {{ devices.eth0.type }}\n"
     assert render(volume, text) == "c1 create /etc/made hello nic\n"
     assert (volume / "rootfs/etc/made").stat().st_mode & 0o777 == 0o644
 
 
-def test_values_are_neither_escaped_nor_missed(volume: Path) -> None:
+def test_values_are_not_escaped_and_missing_values_are_empty(volume: Path) -> None:
     text = (
         '{{ config_get("user.words", "") }}|{{ config_get("user.data", "") }}|{{ config_get("x", "d") }}|{{ no.such }}'
     )
     assert render(volume, text) == "<a & b>|value|d|"
-    # As images do it whose template has a default among its properties, or none.
+    # Images take the default from the template's properties, where it may be missing.
     assert (
         render(volume, '{{ config_get("x", properties.greeting) }}|{{ config_get("x", properties.none) }}') == "hello|"
     )
 
 
-def test_what_exists_is_overwritten_unless_it_is_create_only(volume: Path) -> None:
+def test_existing_file_is_overwritten_unless_create_only(volume: Path) -> None:
     made = volume / "rootfs/etc/made"
     made.write_text("old")
     made.chmod(0o600)
@@ -75,8 +75,8 @@ def test_immutable_file_is_left_unchanged(volume: Path) -> None:
         subprocess.run(["chattr", "-i", made], check=True)
 
 
-def test_a_container_whose_metadata_are_empty_has_no_templates(volume: Path) -> None:
-    """They are its own to change: what an image must have does not keep it from starting."""
+def test_empty_metadata_means_no_templates(volume: Path) -> None:
+    """A container's metadata is editable, so fields that an image requires must not be required to start."""
     for text in ("", "{}", "architecture: vax\n"):
         (volume / "metadata.yaml").write_text(text)
         with Root(volume / "rootfs", ()) as root:
@@ -84,35 +84,35 @@ def test_a_container_whose_metadata_are_empty_has_no_templates(volume: Path) -> 
     assert list((volume / "rootfs/etc").iterdir()) == []
 
 
-def test_another_trigger_renders_nothing_and_parents_are_made(volume: Path) -> None:
+def test_only_matching_trigger_renders_and_parents_are_created(volume: Path) -> None:
     assert render(volume, "x", "copy") == ""
     assert render(volume, "x", "start", path="/var/lib/cloud/seed") == "x"
     assert (volume / "rootfs/var/lib").stat().st_mode & 0o777 == 0o755
 
 
-def test_a_link_in_the_container_does_not_lead_out(volume: Path, tmp_path: Path) -> None:
+def test_target_symlink_cannot_escape_container(volume: Path, tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     outside.write_text("mine")
     (volume / "rootfs/etc/made").symlink_to(outside)
-    with pytest.raises(DriverError, match=r"Template t.tpl of /etc/made cannot be rendered"):
+    with pytest.raises(DriverError, match=r"Failed to render template t.tpl for /etc/made"):
         render(volume, "theirs")
     assert outside.read_text() == "mine"
 
 
-def test_a_full_disk_is_named_with_what_to_do(volume: Path) -> None:
+def test_enospc_error_suggests_remedy(volume: Path) -> None:
     full = volume / "rootfs/full"
     full.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4k", "none", full], check=True)
     try:
         (full / "file").write_bytes(bytes(4096))
-        with pytest.raises(DriverError, match=r"rendered: No space left on device: make room on the disks"):
+        with pytest.raises(DriverError, match=r"Failed to render .*: No space left on device: free up disk space"):
             render(volume, "x", path="/full/made")
     finally:
         subprocess.run(["umount", full], check=True)
 
 
-def test_a_template_that_is_a_link_shows_nothing_of_the_host(volume: Path, tmp_path: Path) -> None:
-    """Whoever makes an image chooses what lies in it; a file of the host would end up in the container."""
+def test_symlinked_template_or_metadata_is_rejected(volume: Path, tmp_path: Path) -> None:
+    """The image's author could otherwise have a host file copied into the container."""
     (tmp_path / "secret").write_text("mine")
     render(volume, "")
     for name in ("templates/t.tpl", "metadata.yaml"):
@@ -138,35 +138,35 @@ def test_a_template_that_is_a_link_shows_nothing_of_the_host(volume: Path, tmp_p
         '{{ 1 in "a" }}{{ 1 / 0 }}',
     ],
 )
-def test_a_template_cannot_reach_the_daemon(volume: Path, text: str) -> None:
-    with pytest.raises(DriverError, match="cannot be rendered"):
+def test_hostile_or_invalid_template_fails_cleanly(volume: Path, text: str) -> None:
+    with pytest.raises(DriverError, match="Failed to render template"):
         render(volume, text)
 
 
-def test_a_template_learns_no_address_of_the_daemon(volume: Path) -> None:
+def test_template_cannot_leak_memory_addresses(volume: Path) -> None:
     assert render(volume, '<{{ config_get|stringformat:"%s" }}>') == "<>"
 
 
-def test_a_loop_may_use_a_name_twice(volume: Path) -> None:
+def test_loop_may_reuse_a_variable_name(volume: Path) -> None:
     assert render(volume, '{% for a, a in "xy" %}.{% endfor %}{% for forloop in "z" %}.{% endfor %}') == "..."
 
 
-def test_a_path_does_not_end_at_a_zero_byte(volume: Path) -> None:
-    """All parents behind it would exist, and a megabyte of them takes half an hour."""
+def test_path_with_nul_byte_is_rejected(volume: Path) -> None:
+    """Every parent after the NUL would appear to exist, and checking a megabyte of them takes half an hour."""
     path = r'"new/../\0/a/a"'
-    with pytest.raises(DriverError, match="zero byte"):
+    with pytest.raises(DriverError, match="NUL byte"):
         render(volume, "", path=path)
     assert not (volume / "rootfs/new").exists()
 
 
-def test_making_parents_counts_as_time_of_the_templates(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An empty template takes no step. Below long links its parents take seconds."""
+def test_creating_parents_counts_toward_time_limit(volume: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An empty template takes no steps, but creating its parents below long symlinks takes seconds."""
     monkeypatch.setattr("lxdnode.drivers.images.metadata._SECONDS", 0)
-    with pytest.raises(DriverError, match="too long"):
+    with pytest.raises(DriverError, match="CPU time limit"):
         render(volume, "", path="/new/made")
 
 
-def test_a_path_below_a_file_names_its_template(volume: Path) -> None:
+def test_path_below_regular_file_is_a_render_error(volume: Path) -> None:
     (volume / "rootfs/file").touch()
-    with pytest.raises(DriverError, match="cannot be rendered"):
+    with pytest.raises(DriverError, match="Failed to render template"):
         render(volume, "", path="/file/made")

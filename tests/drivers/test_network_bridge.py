@@ -1,4 +1,4 @@
-"""A managed network on real parts: bridge, nftables and dnsmasq in a namespace, with a client in another one."""
+"""A managed network with a real bridge, nftables and dnsmasq in one namespace, and a client in another."""
 
 import ipaddress
 import json
@@ -29,7 +29,7 @@ _LEASE_SCRIPT = '#!/bin/sh\n[ "$1" != bound ] || echo "$ip $router $dns $domain"
 
 @dataclass(frozen=True)
 class Lab:
-    """A host namespace with a state directory, and room for clients on a bridge."""
+    """A host network namespace with a state directory, and a client namespace to attach to its bridge."""
 
     host: str
     client: str
@@ -50,14 +50,14 @@ class Lab:
         return run("nsenter", f"--net=/run/netns/{self.host}", "nft", "list", "ruleset")
 
     def attach(self) -> None:
-        """Puts the client's eth0 on the bridge."""
+        """Attach the client's eth0 to the bridge."""
         run("ip", "-n", self.host, "link", "add", "veth0", "type", "veth", "peer", "name", "eth0",
             "address", HWADDR, "netns", self.client)  # fmt: skip
         run("ip", "-n", self.host, "link", "set", "veth0", "master", "br0", "up")
         run("ip", "-n", self.client, "link", "set", "eth0", "up")
 
     def lease(self) -> list[str]:
-        """Asks for a lease as a container would: address, gateway, DNS server, domain."""
+        """Request a DHCP lease and return the address, gateway, DNS server and domain."""
         script, out = self.state / "lease", self.state / "lease.out"
         script.write_text(_LEASE_SCRIPT)
         script.chmod(0o755)
@@ -76,7 +76,7 @@ def lab() -> Iterator[Lab]:
         pytest.skip("needs root, dnsmasq and nft")
     names = f"wnh{os.getpid()}", f"wnc{os.getpid()}"
     state = Path(tempfile.mkdtemp(prefix="lxd-node-test-"))
-    state.chmod(0o711)  # dnsmasq runs as nobody and reads its files there
+    state.chmod(0o711)  # dnsmasq runs as nobody and reads its files here.
     for name in names:
         run("ip", "netns", "add", name)
         run("ip", "-n", name, "link", "set", "lo", "up")
@@ -99,7 +99,7 @@ def within(seconds: float, condition: Callable[[], bool]) -> None:
         time.sleep(0.02)
 
 
-def test_a_client_gets_a_lease_a_name_and_a_way_out(lab: Lab) -> None:
+def test_client_gets_lease_dns_name_and_gateway(lab: Lab) -> None:
     lab.start(lab.network(ipv4__address="10.99.1.1/24", ipv4__nat="true"))
     lab.attach()
     address, gateway, server, domain = lab.lease()
@@ -113,7 +113,7 @@ def test_a_client_gets_a_lease_a_name_and_a_way_out(lab: Lab) -> None:
     assert address in found
 
 
-def test_a_static_lease_is_given_and_changed_while_dnsmasq_runs(lab: Lab) -> None:
+def test_static_lease_changes_without_dnsmasq_restart(lab: Lab) -> None:
     network = lab.network(ipv4__address="10.99.1.1/24")
     lab.start(network, Host("c1", HWADDR, "10.99.1.50"))
     lab.attach()
@@ -121,13 +121,13 @@ def test_a_static_lease_is_given_and_changed_while_dnsmasq_runs(lab: Lab) -> Non
     pid = lab.dnsmasq()
     lab.start(network, Host("c1", HWADDR, "10.99.1.60"))
     assert lab.dnsmasq() == pid
-    # The client asks for the address that it had, which is no longer the one meant for it.
+    # The client requests its previous address, which is no longer assigned to it.
     assert lab.lease()[0] == "10.99.1.60"
     lab.start(network)
     assert not list((lab.state / "networks/br0/dnsmasq.hosts").iterdir())
 
 
-def test_starting_again_repairs_without_interrupting(lab: Lab) -> None:
+def test_repeated_start_repairs_without_interruption(lab: Lab) -> None:
     network = lab.network(ipv4__address="10.99.1.1/24", ipv6__address="fd42:1::1/64", ipv4__routes="10.98.0.0/16")
     lab.start(network)
     (before,) = json.loads(run("ip", "-j", "-n", lab.host, "link", "show", "br0"))
@@ -160,16 +160,14 @@ table inet firewalld {
 
 
 def fence(lab: Lab, firewall: str) -> str:
-    """Gives the host another firewall, and returns what it looks like."""
+    """Load another firewall's rules on the host and return the resulting ruleset."""
     (lab.state / "fence").write_text(firewall)
     run("nsenter", f"--net=/run/netns/{lab.host}", "nft", "-f", str(lab.state / "fence"))
     return lab.rules()
 
 
 @pytest.mark.parametrize("firewall", [_DOCKER % "", _FIREWALLD], ids=["docker", "firewalld"])
-def test_a_network_works_beside_a_firewall_that_drops_and_leaves_no_rule_there(
-    lab: Lab, outside: str, firewall: str
-) -> None:
+def test_network_opens_foreign_firewall_and_cleans_up(lab: Lab, outside: str, firewall: str) -> None:
     before = fence(lab, firewall)
     network = lab.network(ipv4__address="10.99.1.1/24", ipv4__nat="true")
     lab.start(network)
@@ -185,13 +183,13 @@ def test_a_network_works_beside_a_firewall_that_drops_and_leaves_no_rule_there(
     assert lab.rules() == before
 
 
-def test_a_firewall_that_has_rules_for_a_network_is_left_as_it_is(lab: Lab) -> None:
+def test_foreign_firewall_with_rules_for_bridge_is_unchanged(lab: Lab) -> None:
     before = fence(lab, _DOCKER % 'iifname "br0" drop;')
     inside(lab.host, lab.network(ipv4__address="10.99.1.1/24").open_firewalls)
     assert lab.rules() == before
 
 
-def test_a_firewall_that_its_owner_alone_may_change_is_named_with_what_opens_it(lab: Lab) -> None:
+def test_owned_firewall_table_error_suggests_command(lab: Lab) -> None:
     owner = subprocess.Popen(["nsenter", f"--net=/run/netns/{lab.host}", "nft", "-i"], stdin=subprocess.PIPE, text=True)
     assert owner.stdin is not None
     with owner:
@@ -199,23 +197,23 @@ def test_a_firewall_that_its_owner_alone_may_change_is_named_with_what_opens_it(
         owner.stdin.write("add chain inet firewalld input { type filter hook input priority 10; policy drop; }\n")
         owner.stdin.flush()
         within(2, lambda: "policy drop" in lab.rules())
-        with pytest.raises(DriverError, match="Open it yourself: firewall-cmd --permanent --zone=trusted .*=br0 &&"):
+        with pytest.raises(DriverError, match="network manually: firewall-cmd --permanent --zone=trusted .*=br0 &&"):
             inside(lab.host, lab.network(ipv4__address="10.99.1.1/24").open_firewalls)
         owner.stdin.close()
 
 
-def test_a_dnsmasq_that_died_is_started_again_and_a_stale_number_hurts_nobody(lab: Lab) -> None:
+def test_dead_dnsmasq_is_restarted_and_stale_pid_is_ignored(lab: Lab) -> None:
     network = lab.network(ipv4__address="10.99.1.1/24")
     lab.start(network)
     first = lab.dnsmasq()
     os.kill(first, signal.SIGKILL)
     within(2, lambda: not is_alive(first))
-    (lab.state / "networks/br0/dnsmasq.pid").write_text(str(os.getpid()))  # the number now is another process's
+    (lab.state / "networks/br0/dnsmasq.pid").write_text(str(os.getpid()))  # The PID now belongs to another process.
     lab.start(network)
     assert lab.dnsmasq() not in (first, os.getpid()) and is_alive(lab.dnsmasq())
 
 
-def test_stopping_leaves_nothing_behind(lab: Lab) -> None:
+def test_delete_leaves_nothing_behind(lab: Lab) -> None:
     network = lab.network(
         ipv4__address="10.99.1.1/24", ipv4__nat="true", tunnel__one__protocol="vxlan",
         tunnel__one__local="10.99.1.1", tunnel__one__remote="10.99.1.2",
@@ -232,7 +230,7 @@ def test_stopping_leaves_nothing_behind(lab: Lab) -> None:
     inside(lab.host, network.delete)
 
 
-def test_a_tunnel_stays_until_it_changes_itself(lab: Lab) -> None:
+def test_tunnel_is_recreated_only_when_its_config_changes(lab: Lab) -> None:
     def index(link: str) -> int:
         (found,) = json.loads(run("ip", "-j", "-n", lab.host, "link", "show", link))
         return int(found["ifindex"])
@@ -252,7 +250,7 @@ def test_a_tunnel_stays_until_it_changes_itself(lab: Lab) -> None:
     inside(lab.host, neighbour.delete)
 
 
-def test_an_external_interface_joins_and_is_released(lab: Lab) -> None:
+def test_external_interface_is_attached_and_released(lab: Lab) -> None:
     run("ip", "-n", lab.host, "link", "add", "ext0", "type", "veth", "peer", "name", "far0", "netns", lab.client)
     before = lab.network(bridge__external_interfaces="ext0, later0")
     lab.start(before)
@@ -266,7 +264,7 @@ def test_an_external_interface_joins_and_is_released(lab: Lab) -> None:
 
 @pytest.fixture
 def outside(lab: Lab) -> Iterator[str]:
-    """An address beyond the host whose owner knows no way back to the bridge's subnet."""
+    """An address beyond the host that has no route back to the bridge's subnet."""
     name = f"wno{os.getpid()}"
     run("ip", "netns", "add", name)
     run("ip", "-n", lab.host, "link", "add", "up0", "type", "veth", "peer", "name", "eth0", "netns", name)
@@ -278,14 +276,14 @@ def outside(lab: Lab) -> Iterator[str]:
 
 
 def reaches(lab: Lab, address: str) -> bool:
-    """Whether the client on the bridge gets an answer from beyond the host."""
+    """Return whether the client on the bridge can ping an address."""
     run("ip", "-n", lab.client, "addr", "replace", "10.99.1.20/24", "dev", "eth0")
     run("ip", "-n", lab.client, "route", "replace", "default", "via", "10.99.1.1")
     told = run("nsenter", f"--net=/run/netns/{lab.client}", "ping", "-c1", "-W1", address, check=False)
     return "1 received" in told
 
 
-def test_masquerading_and_routing_are_what_the_keys_say(lab: Lab, outside: str) -> None:
+def test_nat_and_routing_follow_config(lab: Lab, outside: str) -> None:
     subnet = {"ipv4__address": "10.99.1.1/24"}
     lab.start(lab.network(**subnet, ipv4__nat="true"))
     lab.attach()
@@ -300,7 +298,7 @@ def test_masquerading_and_routing_are_what_the_keys_say(lab: Lab, outside: str) 
     assert not reaches(lab, outside)
 
 
-def test_mtu_and_hwaddr_are_set_and_a_ports_mac_does_not_change_the_bridges(lab: Lab) -> None:
+def test_bridge_mtu_and_hwaddr_survive_adding_a_port(lab: Lab) -> None:
     lab.start(lab.network(bridge__mtu="1280", bridge__hwaddr="00:16:3e:ff:ff:fe", ipv4__address="10.99.1.1/24"))
     lab.attach()
     link = inside(lab.host, interfaces.show, "br0")
@@ -314,7 +312,7 @@ def test_ipv6_addresses_are_advertised(lab: Lab) -> None:
     within(10, lambda: "fd42:1:" in run("ip", "-n", lab.client, "-6", "addr", "show", "eth0", "scope", "global"))
 
 
-def test_an_automatic_subnet_avoids_every_route(lab: Lab) -> None:
+def test_automatic_subnet_avoids_existing_routes(lab: Lab) -> None:
     lab.start(lab.network(ipv4__address="10.99.1.1/24", ipv4__routes="10.0.0.0/9"))
 
     def choose() -> object:
@@ -329,10 +327,10 @@ def test_an_automatic_subnet_avoids_every_route(lab: Lab) -> None:
         inside(lab.host, choose)
 
 
-def test_a_bridge_of_open_vswitch_says_what_to_do_without_it(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_openvswitch_error_suggests_remedy(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     network = lab.network(bridge__driver="openvswitch")
     monkeypatch.setenv("OVS_RUNDIR", str(lab.state))
-    with pytest.raises(DriverError, match="Open vSwitch does not answer: start its service, openvswitch-switch"):
+    with pytest.raises(DriverError, match="Open vSwitch is not responding: start the openvswitch-switch service"):
         lab.start(network)
     tools = [Path(shutil.which(tool) or "") for tool in ("nft", "dnsmasq")]
     for tool in tools:
@@ -343,19 +341,19 @@ def test_a_bridge_of_open_vswitch_says_what_to_do_without_it(lab: Lab, monkeypat
     monkeypatch.undo()
 
 
-def test_an_interface_that_is_not_there_is_named(lab: Lab) -> None:
+def test_error_names_missing_interface(lab: Lab) -> None:
     with pytest.raises(DriverError, match="Interface 'br0' not found"):
         inside(lab.host, interfaces.show, "br0")
 
 
-async def test_interfaces_are_read_by_several_threads_at_once() -> None:
+async def test_interfaces_can_be_read_concurrently() -> None:
     async with trio.open_nursery() as nursery:
         for _ in range(16):
             nursery.start_soon(trio.to_thread.run_sync, interfaces.routed_subnets)
             nursery.start_soon(trio.to_thread.run_sync, interfaces.show, "lo")
 
 
-def test_a_list_of_interfaces_is_read_again_after_each_change_and_only_then(lab: Lab) -> None:
+def test_interface_list_is_cached_until_a_change(lab: Lab) -> None:
     async def look() -> list[bool]:
         listing = interfaces.Listing()
         first = await listing.read()

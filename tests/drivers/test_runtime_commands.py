@@ -1,4 +1,4 @@
-"""Commands in containers: exit statuses, signals, environment, terminals; and what a container uses."""
+"""Commands in containers (exit status, signals, environment, terminals) and container resource usage."""
 
 import os
 import signal
@@ -29,13 +29,15 @@ from .conftest import RuntimeHost, within
         (("sh", "-c", "kill -TERM $$"), 143),
     ],
 )
-async def test_exit_statuses_are_a_shells(runtime: RuntimeHost, command: tuple[str, ...], status: int) -> None:
+async def test_exit_status_follows_shell_conventions(
+    runtime: RuntimeHost, command: tuple[str, ...], status: int
+) -> None:
     await runtime.start(runtime.configure())
     assert (await runtime.run("c1", *command))[0] == status
 
 
-async def test_a_command_that_has_not_the_namespaces_of_init_does_not_run(runtime: RuntimeHost) -> None:
-    """Init can lose them between our look and liblxc's. Here we look at another one."""
+async def test_command_does_not_run_outside_init_namespaces(runtime: RuntimeHost) -> None:
+    """Init can lose its namespaces between the daemon's check and liblxc's. Another init simulates that."""
     one, other = [await runtime.start(runtime.configure(name)) for name in ("c1", "c2")]
     null = os.open(os.devnull, os.O_RDWR)
     command = await attach(
@@ -54,8 +56,8 @@ class _SeenAlive(Process):
     alive = True
 
 
-async def test_a_command_that_outwaits_init_does_not_run_with_the_next_of_its_number(runtime: RuntimeHost) -> None:
-    """An account of the host can hold it up, and take the socket and the number. A container stands for that one."""
+async def test_command_does_not_run_after_init_pid_is_reused(runtime: RuntimeHost) -> None:
+    """A host user can delay the command and take over the socket and PID. A second container simulates that."""
     ended, other = [await runtime.start(runtime.configure(name)) for name in ("c1", "c2")]
     await ended.kill()
     null = os.open(os.devnull, os.O_RDWR)
@@ -71,8 +73,8 @@ async def test_a_command_that_outwaits_init_does_not_run_with_the_next_of_its_nu
         assert await command.wait() == 126
 
 
-async def test_a_command_runs_beside_a_thousand_others(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The spawner has a descriptor for each, and root inside chooses when his end. Here it has only the descriptors."""
+async def test_command_runs_with_descriptors_above_1024(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fork server holds a descriptor per command, and container root decides when its commands exit."""
     await runtime.start(runtime.configure())
     raise_file_limit()
     monkeypatch.setattr(spawning, "_START", f"import os; [os.dup(2) for _ in range(1024)]; {spawning._START}")
@@ -80,7 +82,7 @@ async def test_a_command_runs_beside_a_thousand_others(runtime: RuntimeHost, mon
         assert await runtime.run("c1", "true") == (0, "")
 
 
-async def test_a_command_gets_the_environment_given_and_nothing_else(runtime: RuntimeHost) -> None:
+async def test_command_gets_only_the_given_environment(runtime: RuntimeHost) -> None:
     await runtime.start(runtime.configure())
     given = {"PATH": "/bin:/usr/bin", "WORD": "a b=c\nd"}
     status, output = await runtime.run("c1", "sh", "-c", 'env | sort; pwd; echo "$WORD"', environment=given)
@@ -91,12 +93,12 @@ async def test_a_command_gets_the_environment_given_and_nothing_else(runtime: Ru
     }
 
 
-async def test_a_command_has_the_containers_resource_limits(runtime: RuntimeHost) -> None:
+async def test_command_has_container_rlimits(runtime: RuntimeHost) -> None:
     await runtime.start(runtime.configure(kernel_limits={"nofile": "300:400"}))
     assert await runtime.run("c1", "sh", "-c", "ulimit -Sn; ulimit -Hn") == (0, "300\n400\n")
 
 
-async def test_a_signal_reaches_the_command(runtime: RuntimeHost) -> None:
+async def test_signal_reaches_command(runtime: RuntimeHost) -> None:
     await runtime.start(runtime.configure())
     null = os.open(os.devnull, os.O_RDWR)
     try:
@@ -104,23 +106,23 @@ async def test_a_signal_reaches_the_command(runtime: RuntimeHost) -> None:
             command.signal(signal.SIGTERM)
             with trio.fail_after(5):
                 assert await command.wait() == 143
-            command.signal(signal.SIGTERM)  # It has ended: nothing happens.
+            command.signal(signal.SIGTERM)  # Signalling an exited command does nothing.
     finally:
         os.close(null)
 
 
-async def test_a_terminal_comes_from_the_kernels_maker_alone(runtime: RuntimeHost) -> None:
-    """Root inside has put something else in its place. By the first link the host came to the maker of its own."""
+async def test_terminal_is_allocated_only_from_real_ptmx(runtime: RuntimeHost) -> None:
+    """Container root replaces /dev/pts/ptmx. The first symlink would lead the daemon to the host's ptmx."""
     running = await runtime.start(runtime.configure())
     assert await runtime.run("c1", "mount", "-t", "tmpfs", "none", "/dev/pts") == (0, "")
     links = [f"ln -s {target} ptmx" for target in ("/dev/ptmx", "/dev/null", "/etc/hostname")]
     for odd in (*links, "mkfifo ptmx", "echo x >ptmx", "true"):
         assert await runtime.run("c1", "sh", "-c", f"cd /dev/pts; rm -f ptmx; {odd}") == (0, "")
-        with pytest.raises(DriverError, match="^No terminal can be made in the container: /dev/pts/ptmx: "):
+        with pytest.raises(DriverError, match="^Failed to create a terminal in the container: /dev/pts/ptmx: "):
             open_terminal(running.init, 0, 0)
 
 
-async def test_a_terminal_is_the_commands_own(runtime: RuntimeHost) -> None:
+async def test_command_gets_controlling_terminal(runtime: RuntimeHost) -> None:
     running = await runtime.start(runtime.configure())
     host = host_range()
     assert host is not None
@@ -140,7 +142,7 @@ async def test_a_terminal_is_the_commands_own(runtime: RuntimeHost) -> None:
 
 
 @pytest.mark.cgroup("memory")
-async def test_a_container_shows_what_it_uses(runtime: RuntimeHost) -> None:
+async def test_container_reports_resource_usage(runtime: RuntimeHost) -> None:
     running = await runtime.start(runtime.configure())
     await runtime.run("c1", "sh", "-c", "i=0; while [ $i -lt 20000 ]; do i=$((i+1)); done")
     usage = await trio.to_thread.run_sync(state.read, running, runtime.containers.layout)

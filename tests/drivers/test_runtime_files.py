@@ -1,4 +1,4 @@
-"""Files of containers are read and written by paths that never lead out, with owners as the container sees them."""
+"""File access in containers: paths cannot escape the rootfs, and owners are those that the container sees."""
 
 import os
 import subprocess
@@ -18,14 +18,12 @@ Open = Callable[[], Root]
 
 
 def write(root: Root, path: str, content: bytes, *, append: bool = False, **attributes: int) -> None:
-    """Writes a file."""
     descriptor = root.create(path, Attributes(**attributes), append)
     with open(descriptor, "wb") as file:
         file.write(content)
 
 
 def read(root: Root, path: str) -> bytes:
-    """Reads a file."""
     descriptor, _ = root.open(path)
     with open(descriptor, "rb") as file:
         return file.read()
@@ -33,7 +31,7 @@ def read(root: Root, path: str) -> bytes:
 
 @pytest.fixture(params=["running", "stopped", "shifted"])
 async def opened(request: pytest.FixtureRequest, runtime: RuntimeHost, tmp_path: Path) -> Open:
-    """The files of a container that runs on an idmapped root, of the same one stopped, and of a shifted tree."""
+    """A function that opens a container's root: running with an ID-mapped root, stopped, or shifted on disk."""
     host = host_range()
     assert host is not None
     configuration = runtime.configure()
@@ -51,7 +49,7 @@ def _shifted(rootfs: Path, base: int) -> Path:
     return rootfs
 
 
-async def test_new_files_belong_to_root_unless_said_otherwise(opened: Open) -> None:
+async def test_new_files_belong_to_root_by_default(opened: Open) -> None:
     with opened() as root:
         write(root, "/root/plain", b"hello")
         assert root.status("/root/plain") == Status("file", 0, 0, 0o640, 5)
@@ -63,7 +61,7 @@ async def test_new_files_belong_to_root_unless_said_otherwise(opened: Open) -> N
         assert root.list("/root/folder") == ["in"]
 
 
-async def test_what_exists_keeps_what_is_not_given(opened: Open) -> None:
+async def test_existing_file_keeps_unspecified_attributes(opened: Open) -> None:
     with opened() as root:
         write(root, "/root/file", b"one", uid=5, gid=6, mode=0o600)
         write(root, "/root/file", b"two\n")
@@ -74,14 +72,14 @@ async def test_what_exists_keeps_what_is_not_given(opened: Open) -> None:
         assert (root.status("/root").uid, root.status("/root").gid) == (7, 8)
 
 
-async def test_a_directory_of_another_user_takes_files(opened: Open) -> None:
+async def test_file_can_be_created_in_directory_of_other_user(opened: Open) -> None:
     with opened() as root:
         root.make_directory("/home/user", Attributes(uid=1000, gid=1000, mode=0o700))
         write(root, "/home/user/mine", b"", uid=1000)
         assert root.status("/home/user/mine").uid == 1000
 
 
-async def test_links_are_followed_inside_and_never_lead_out(opened: Open) -> None:
+async def test_symlinks_resolve_inside_container(opened: Open) -> None:
     with opened() as root:
         root.make_link("/root/abs", "/etc/passwd", Attributes())
         root.make_link("/root/up", "../../../../../../../../etc/passwd", Attributes())
@@ -97,11 +95,11 @@ async def test_links_are_followed_inside_and_never_lead_out(opened: Open) -> Non
             root.make_link(link, target, Attributes())
             write(root, link, b"through a link")
             assert read(root, str(Path("/root") / target)) == b"through a link"
-        with pytest.raises(OSError):  # ELOOP in a running one, ENOENT without a /proc
+        with pytest.raises(OSError):  # ELOOP in a running container, ENOENT without /proc.
             write(root, "/root/host", b"")
 
 
-async def test_deleting(opened: Open) -> None:
+async def test_delete_files_directories_and_symlinks(opened: Open) -> None:
     with opened() as root:
         root.make_directory("/root/folder", Attributes())
         write(root, "/root/folder/file", b"")
@@ -116,7 +114,7 @@ async def test_deleting(opened: Open) -> None:
                 root.status(path)
 
 
-async def test_parents_are_not_made_and_directories_are_not_files(opened: Open) -> None:
+async def test_missing_parent_and_wrong_file_type_raise_errors(opened: Open) -> None:
     with opened() as root:
         with pytest.raises(FileNotFoundError):
             write(root, "/no/such/parent", b"")
@@ -126,20 +124,20 @@ async def test_parents_are_not_made_and_directories_are_not_files(opened: Open) 
             root.list("/etc/passwd")
 
 
-async def test_a_pipe_or_device_is_refused_without_waiting(runtime: RuntimeHost) -> None:
+async def test_fifo_is_rejected_without_blocking(runtime: RuntimeHost) -> None:
     configuration = runtime.configure()
     os.mkfifo(configuration.rootfs / "root/pipe")
     empty: IdMap = ()
     with Root(configuration.rootfs, empty) as root:
         with pytest.raises(OSError, match="Not a regular file"):
             root.open("/root/pipe")
-        with pytest.raises(OSError):  # ENXIO: nobody reads
+        with pytest.raises(OSError):  # ENXIO: there is no reader.
             root.create("/root/pipe", Attributes())
 
 
 @contextmanager
 def elsewhere(script: str) -> Iterator[Root]:
-    """The files that a process with mounts of its own sees after a script."""
+    """Run a script in a new mount namespace and yield the root of that namespace."""
     command = ["unshare", "--mount", "sh", "-c", f"set -e; {script}; echo ready; exec sleep 60"]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -151,8 +149,8 @@ def elsewhere(script: str) -> Iterator[Root]:
             process.kill()
 
 
-def test_files_in_an_overlay_of_the_host_are_a_containers_as_well(tmp_path: Path) -> None:
-    """Its pool may lie there. In one that it has mounted itself its root could serve them."""
+def test_host_overlay_is_allowed_but_container_overlay_is_not(tmp_path: Path) -> None:
+    """A pool may be on a host overlay. In the container's own overlay, container root could serve the files."""
     with overlay(tmp_path) as merged:
         (merged / "file").write_text("here")
         with elsewhere("true") as root:
@@ -167,8 +165,8 @@ def test_files_in_an_overlay_of_the_host_are_a_containers_as_well(tmp_path: Path
                 write(root, f"{tmp_path}/own/new", b"")
 
 
-async def test_a_setting_of_the_kernel_that_is_closed_to_root_inside_is_not_read(runtime: RuntimeHost) -> None:
-    """The kernel opens it to our effective user, whatever our capabilities."""
+async def test_sysctl_denied_to_container_root_is_not_readable(runtime: RuntimeHost) -> None:
+    """The kernel checks the caller's effective UID, regardless of its capabilities."""
     configuration = runtime.configure()
     running = await runtime.start(configuration)
     with Root(f"/proc/{running.init.pid}/root", configuration.idmap) as root, pytest.raises(PermissionError):

@@ -1,4 +1,4 @@
-"""Real containers start, are found again, freeze, stop, reboot and fail, without liblxc in this process."""
+"""Start, reattach, freeze, stop, reboot and failures of real containers, without liblxc in this process."""
 
 import os
 import resource
@@ -23,28 +23,28 @@ from .conftest import RuntimeHost, left_groups, within
 
 
 def status_of(pid: int) -> dict[str, str]:
-    """The fields of /proc/PID/status."""
+    """Return the fields of /proc/PID/status."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
 
 
 def owner_of(path: Path) -> int:
-    """The owner of a file on disk."""
+    """Return the on-disk UID of a file."""
     return path.stat().st_uid
 
 
 def environment_of(pid: int) -> list[str]:
-    """The environment of a process."""
+    """Return the environment of a process."""
     return Path(f"/proc/{pid}/environ").read_text().split("\0")
 
 
 def open_files(pid: int) -> list[str]:
-    """What a process has open."""
+    """Return the targets of a process's file descriptors."""
     return [str(path.readlink()) for path in Path(f"/proc/{pid}/fd").iterdir()]
 
 
 @pytest.mark.parametrize("privileged", [False, True], ids=["unprivileged", "privileged"])
-async def test_a_container_starts_runs_commands_and_is_killed(runtime: RuntimeHost, privileged: bool) -> None:
+async def test_container_start_exec_and_kill(runtime: RuntimeHost, privileged: bool) -> None:
     configuration = runtime.configure(privileged=privileged)
     running = await runtime.start(configuration)
     assert running.alive and not running.frozen
@@ -57,7 +57,7 @@ async def test_a_container_starts_runs_commands_and_is_killed(runtime: RuntimeHo
     assert "lxc" not in sys.modules
 
 
-async def test_init_ignores_no_signal_and_has_no_descriptor_of_ours(runtime: RuntimeHost) -> None:
+async def test_init_inherits_no_ignored_signals_or_sockets(runtime: RuntimeHost) -> None:
     running = await runtime.start(runtime.configure())
     ignored = (await runtime.run("c1", "grep", "-h", "SigIgn", "/proc/self/status"))[1]
     assert int(ignored.split()[1], 16) == 0
@@ -68,7 +68,7 @@ async def test_init_ignores_no_signal_and_has_no_descriptor_of_ours(runtime: Run
 
 @pytest.fixture
 def odd_surroundings() -> Iterator[None]:
-    """This process is one that somebody started by `nohup nice -n 5 taskset 1 ...` in a shell with limits."""
+    """Give this process unusual settings, as if started by `nohup nice -n 5 taskset 1 ...` with shell limits."""
     ignored, blocked = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1), {signal.SIGTERM}
     before = [(number, signal.signal(number, signal.SIG_IGN)) for number in ignored]
     processors, umask, files = os.sched_getaffinity(0), os.umask(0o026), resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -90,20 +90,20 @@ def odd_surroundings() -> Iterator[None]:
         signal.signal(number, handler)
 
 
-async def test_a_container_inherits_nothing_of_who_started_the_daemon(
-    odd_surroundings: None, runtime: RuntimeHost
-) -> None:
+async def test_container_inherits_no_process_settings_from_daemon(odd_surroundings: None, runtime: RuntimeHost) -> None:
     running = await runtime.start(runtime.configure())
     asked = (
         "grep -h Sig[BI] /proc/self/status; umask; ulimit -n; cat /proc/self/oom_score_adj; exec cat /proc/self/stat"
     )
     *shown, files, score, stat = (await runtime.run("c1", "sh", "-c", asked))[1].splitlines()
     assert shown == ["SigBlk:\t" + "0" * 16, "SigIgn:\t" + "0" * 16, "0022"]
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # Where nobody may raise it (in a container) it stays.
+    # The hard limit stays where it cannot be raised (in a container).
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     assert (int(files), score) in ((2**20, "0"), (most, "0"))
     assert stat.rpartition(")")[2].split()[16] == "0"  # nice
     status = status_of(running.init.pid)
-    ours = 1 << (signal.SIGHUP - 1) | 1 << (signal.SIGINT - 1) | 1 << (signal.SIGUSR1 - 1)  # QUIT is busybox's wish.
+    # busybox itself ignores SIGQUIT.
+    ours = 1 << (signal.SIGHUP - 1) | 1 << (signal.SIGINT - 1) | 1 << (signal.SIGUSR1 - 1)
     assert int(status["SigIgn"], 16) & ours == 0
     assert (status["SigBlk"], status["Umask"]) == ("0" * 16, "0022")
     assert status["Cpus_allowed_list"] == status_of(1)["Cpus_allowed_list"]
@@ -111,19 +111,19 @@ async def test_a_container_inherits_nothing_of_who_started_the_daemon(
         assert "SECRET=x" not in environment_of(pid)
 
 
-async def test_a_command_has_no_terminal_of_who_started_the_daemon(runtime: RuntimeHost) -> None:
+async def test_command_does_not_share_daemon_session(runtime: RuntimeHost) -> None:
     await runtime.start(runtime.configure())
     reading, writing = os.pipe()
     try:
         with await runtime.attach("c1", "sleep", "9", streams=(reading, writing, writing)) as command:
-            assert os.getsid(command.pid) != os.getsid(0)  # /dev/tty is the terminal of a process's session.
+            assert os.getsid(command.pid) != os.getsid(0)  # /dev/tty is the session's controlling terminal.
             command.signal(signal.SIGKILL)
     finally:
         os.close(reading)
         os.close(writing)
 
 
-async def test_a_clean_shutdown_ends_it(runtime: RuntimeHost) -> None:
+async def test_clean_shutdown_stops_container(runtime: RuntimeHost) -> None:
     running = await runtime.start(runtime.configure())
     assert (await runtime.run("c1", "true"))[0] == 0
     await within(10, lambda: bool(int(status_of(running.init.pid)["SigCgt"], 16) & 1 << (signal.SIGPWR - 1)))
@@ -132,7 +132,7 @@ async def test_a_clean_shutdown_ends_it(runtime: RuntimeHost) -> None:
         assert await running.ended() == "stop"
 
 
-async def test_a_reboot_from_inside_is_told_from_a_stop_and_starts_with_the_new_configuration(
+async def test_reboot_is_detected_and_uses_new_configuration(
     runtime: RuntimeHost,
 ) -> None:
     configuration = runtime.configure()
@@ -144,7 +144,7 @@ async def test_a_reboot_from_inside_is_told_from_a_stop_and_starts_with_the_new_
     assert "GREETING=hello" in environment_of(running.init.pid)
 
 
-async def test_freeze_and_thaw_are_seen_in_its_control_group(runtime: RuntimeHost) -> None:
+async def test_freeze_and_thaw(runtime: RuntimeHost) -> None:
     running = await runtime.start(runtime.configure())
     await running.freeze(True)
     assert running.frozen
@@ -155,8 +155,8 @@ async def test_freeze_and_thaw_are_seen_in_its_control_group(runtime: RuntimeHos
     assert not running.alive
 
 
-async def test_one_that_starts_programs_all_the_time_freezes(runtime: RuntimeHost) -> None:
-    """xargs starts them by vfork. Version 1 of control groups misses a process that is on its way into that call."""
+async def test_container_that_keeps_forking_can_be_frozen(runtime: RuntimeHost) -> None:
+    """xargs uses vfork, and the cgroup v1 freezer misses a process that is entering that call."""
     running = await runtime.start(runtime.configure())
     assert await runtime.run("c1", "sh", "-c", "(yes | xargs -n 1 /bin/busybox true) >/dev/null 2>&1 &") == (0, "")
     for _ in range(200):
@@ -164,18 +164,18 @@ async def test_one_that_starts_programs_all_the_time_freezes(runtime: RuntimeHos
             assert running.frozen
 
 
-async def test_one_that_does_not_freeze_goes_on(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Most of its processes would stand still, while it is shown as running."""
+async def test_container_is_thawed_if_freeze_times_out(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise most processes would stay frozen while the container is reported as running."""
     running = await runtime.start(runtime.configure())
     monkeypatch.setattr("lxdnode.drivers.runtime.containers._FREEZE_LIMIT", 0.1)
     with monkeypatch.context() as stuck:
         stuck.setattr(Groups, "frozen", False)
-        with pytest.raises(DriverError, match="does not freeze"):
+        with pytest.raises(DriverError, match="Failed to freeze"):
             await running.freeze(True)
     assert not running.frozen
 
 
-async def test_it_is_found_again_by_a_scan(runtime: RuntimeHost) -> None:
+async def test_scan_finds_running_container(runtime: RuntimeHost) -> None:
     configuration = runtime.configure()
     running = await runtime.start(configuration)
     assert list(runtime.containers.scan()) == [("c1", running.init.pid)]
@@ -193,11 +193,11 @@ exec >/dev/null 2>&1
 sleep 100 &
 echo $! >/mnt/x/cgroup.procs && echo FROZEN >/mnt/x/freezer.state
 """
-"""The output is closed before the fork: the child may be frozen before it has done anything, and would keep it open."""
+"""Script that freezes a child. It closes its output before the fork, or the frozen child could keep it open."""
 
 
-async def test_an_init_that_ends_for_ever_has_not_the_groups_of_the_host(runtime: RuntimeHost) -> None:
-    """/proc names those for it, and a stop by force killed all processes in them."""
+async def test_init_stuck_in_exit_is_not_given_host_cgroups(runtime: RuntimeHost) -> None:
+    """/proc reports the host's cgroups for such an init, and a forced stop would kill every process in them."""
     if runtime.containers.layout.version("freezer") != 1:
         pytest.skip("needs version 1 of control groups")
     configuration = runtime.configure()
@@ -207,11 +207,11 @@ async def test_an_init_that_ends_for_ever_has_not_the_groups_of_the_host(runtime
     await within(10, lambda: not Path(f"/proc/{running.init.pid}/ns/mnt").exists())
     found = await runtime.containers.hold("c1", running.init.pid, configuration.stopped)
     assert found is not None
-    assert found.groups.freezer == running.groups.freezer  # Nothing is killed by it: that could be this machine.
+    assert found.groups.freezer == running.groups.freezer  # Do not test by killing: that could kill this machine.
 
 
-async def test_a_program_that_an_account_runs_as_root_is_no_monitor(runtime: RuntimeHost) -> None:
-    """He chooses the name and the children of a set-user-id program, and sudo takes all ids of root."""
+async def test_setuid_program_is_not_mistaken_for_monitor(runtime: RuntimeHost) -> None:
+    """A user controls the name and children of a setuid program, and sudo sets all its IDs to root."""
     program = "import os; os.setuid(0); os.fork() or print(flush=True); os.read(0, 1)"
     name = f"[lxc monitor] {runtime.containers.directory} c1"
     process = await trio.lowlevel.open_process(
@@ -229,8 +229,8 @@ async def test_a_program_that_an_account_runs_as_root_is_no_monitor(runtime: Run
     assert found == []
 
 
-async def test_one_whose_groups_answer_late_goes_on(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It was killed, though the host may just be slow. Until they answer nobody else waits for them."""
+async def test_reattach_tolerates_slow_cgroups(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The host may just be slow, so the container is not killed, and no caller blocks on its cgroups."""
     configuration = runtime.configure()
     running = await runtime.start(configuration)
     await running.freeze(True)
@@ -245,7 +245,7 @@ async def test_one_whose_groups_answer_late_goes_on(runtime: RuntimeHost, monkey
         slow.setattr(os, "open", open_late)
         found = await runtime.containers.hold("c1", running.init.pid, configuration.stopped)
         assert found is not None and not found.frozen
-        with pytest.raises(DriverError, match="not answered"):
+        with pytest.raises(DriverError, match="not accessible yet"):
             found.groups.freeze(False)
     answer.set()
     await found.wait_for_groups()
@@ -254,10 +254,10 @@ async def test_one_whose_groups_answer_late_goes_on(runtime: RuntimeHost, monkey
     assert await runtime.run("c1", "true") == (0, "")
 
 
-async def test_one_that_ends_while_it_is_looked_at_is_none(
+async def test_reattach_handles_container_that_exits_meanwhile(
     runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A daemon that started at this moment ended."""
+    """Regression: this crashed a starting daemon."""
     configuration = runtime.configure()
     running = await runtime.start(configuration)
     find = Groups.__init__
@@ -270,10 +270,8 @@ async def test_one_that_ends_while_it_is_looked_at_is_none(
     assert await runtime.containers.hold("c1", running.init.pid, configuration.stopped) is None
 
 
-async def test_one_that_keeps_us_waiting_does_not_hold_up_the_others(
-    runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each could keep a daemon from starting for half a minute, one after the other."""
+async def test_containers_are_reattached_concurrently(runtime: RuntimeHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise each container could delay daemon startup by another 30 seconds."""
     pids = {name: (await runtime.start(runtime.configure(name))).init.pid for name in ("c1", "c2")}
     both = Barrier(2, timeout=10)
     monkeypatch.setattr(Groups, "remember", lambda groups: both.wait())
@@ -281,8 +279,8 @@ async def test_one_that_keeps_us_waiting_does_not_hold_up_the_others(
     assert {name: running.init.pid for name, running in found.items()} == pids
 
 
-async def test_a_process_of_another_account_is_no_monitor(runtime: RuntimeHost) -> None:
-    """What it calls its container would be taken for one, and its root for that of the container."""
+async def test_process_of_other_user_is_not_mistaken_for_monitor(runtime: RuntimeHost) -> None:
+    """Its child would be treated as the container's init, and its root directory as the container's."""
     name = f"[lxc monitor] {runtime.containers.directory} c1"
     command = ["bash", "-c", f"exec -a '{name}' bash"]
     reading, writing = os.pipe()
@@ -298,7 +296,7 @@ async def test_a_process_of_another_account_is_no_monitor(runtime: RuntimeHost) 
         nursery.cancel_scope.cancel()
 
 
-async def test_containers_and_requests_survive_the_spawner(runtime: RuntimeHost) -> None:
+async def test_containers_and_requests_survive_fork_server_death(runtime: RuntimeHost) -> None:
     running = await runtime.start(runtime.configure())
     os.kill(runtime.containers.spawner.pid, signal.SIGKILL)
     assert running.alive
@@ -306,31 +304,31 @@ async def test_containers_and_requests_survive_the_spawner(runtime: RuntimeHost)
         assert await runtime.run("c1", "echo", "hello") == (0, "hello\n")
 
 
-async def test_a_monitor_that_dies_alone_takes_its_container_along(runtime: RuntimeHost) -> None:
+async def test_container_is_killed_when_monitor_dies(runtime: RuntimeHost) -> None:
     configuration = runtime.configure()
     running = await runtime.start(configuration)
     running.monitor.signal(signal.SIGKILL)
     with trio.fail_after(10):
         assert await running.ended() == "stop"
     assert not running.alive
-    assert (await runtime.start(configuration)).alive  # Its control groups stayed; the next start removes them.
+    assert (await runtime.start(configuration)).alive  # The start removes the leftover cgroups.
 
 
-async def test_a_start_that_fails_says_why_and_the_next_one_works(runtime: RuntimeHost) -> None:
+async def test_failed_start_reports_cause_and_can_be_retried(runtime: RuntimeHost) -> None:
     configuration = runtime.configure()
-    with pytest.raises(DriverError, match=r"Container c1 cannot be started: .+"):
+    with pytest.raises(DriverError, match=r"Failed to start container c1: .+"):
         await runtime.start(replace(configuration, raw="lxc.cgroup.pids.max = many\nlxc.cgroup2.pids.max = many"))
-    with pytest.raises(DriverError, match="refuses the configuration"):
+    with pytest.raises(DriverError, match="rejected the configuration"):
         await runtime.start(replace(configuration, raw="lxc.no.such.key = 1"))
     assert (await runtime.start(configuration)).alive
 
 
-async def test_no_value_becomes_a_line_of_its_own(runtime: RuntimeHost) -> None:
-    with pytest.raises(DriverError, match="LXC takes no line break in a value: 'lxc.environment"):
+async def test_config_value_with_newline_is_rejected(runtime: RuntimeHost) -> None:
+    with pytest.raises(DriverError, match="values cannot contain line breaks: 'lxc.environment"):
         await runtime.start(runtime.configure(environment={"A": "b\nlxc.rootfs.path = dir:/"}))
 
 
-async def test_limits_are_in_force_from_the_start(runtime: RuntimeHost) -> None:
+async def test_limits_apply_from_start(runtime: RuntimeHost) -> None:
     if runtime.containers.layout.version("pids") is None:
         pytest.skip("this kernel has no pids controller")
     running = await runtime.start(runtime.configure(limits=(Setting("pids", "pids.max", "50"),)))
@@ -341,7 +339,7 @@ async def test_limits_are_in_force_from_the_start(runtime: RuntimeHost) -> None:
         running.groups.write([Setting("pids", "pids.max", "lots")])
 
 
-async def test_a_pid_that_was_used_again_is_not_taken_for_the_old_process() -> None:
+async def test_reused_pid_is_not_mistaken_for_old_process() -> None:
     started = start_time(os.getpid())
     assert started and Process.find(os.getpid(), started)
     assert Process.find(os.getpid(), started + 1) is None

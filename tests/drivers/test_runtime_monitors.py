@@ -1,4 +1,4 @@
-"""An account of the host takes the socket of a monitor that has ended, while a request is on its way there."""
+"""A host user takes over the socket of an exited liblxc monitor while a request is on its way to it."""
 
 import os
 import subprocess
@@ -59,7 +59,7 @@ while True:
 
 @pytest.fixture
 async def chosen(runtime: RuntimeHost, nursery: trio.Nursery) -> AsyncIterator[Path]:
-    """The directory that he hands out, whatever descriptor of `c1` he is asked for."""
+    """Run a fake monitor for `c1` and yield the directory that it returns for every descriptor request."""
     command = [sys.executable, "-c", _FALSE_MONITOR, runtime.containers.directory / "c1/command", runtime.directory]
     account = await nursery.start(partial(trio.run_process, command, stdout=subprocess.PIPE))
     async with account.stdout:
@@ -67,22 +67,24 @@ async def chosen(runtime: RuntimeHost, nursery: trio.Nursery) -> AsyncIterator[P
         yield runtime.directory
 
 
-async def test_he_does_not_choose_the_group_that_gets_a_rule(runtime: RuntimeHost, chosen: Path) -> None:
+async def test_fake_monitor_cannot_redirect_cgroup_write(runtime: RuntimeHost, chosen: Path) -> None:
     (chosen / "devices.allow").touch(0o600)
     with suppress(DriverError):
         await runtime.containers.set_group("c1", "devices.allow", "c 1:3 rwm")
     assert (chosen / "devices.allow").read_text() == ""
 
 
-async def test_he_gives_the_daemon_no_file_for_a_console(runtime: RuntimeHost, chosen: Path) -> None:
-    """The event loop would close it, and wait for ever for one of FUSE."""
+async def test_fake_monitor_cannot_supply_console_descriptor(runtime: RuntimeHost, chosen: Path) -> None:
+    """The event loop would close the descriptor, which blocks forever for a file on hung FUSE."""
     with pytest.raises(DriverError, match="not running"):
         await runtime.containers.spawner.ask("console", path=str(runtime.containers.directory), name="c1")
 
 
-async def test_he_has_no_command_run_as_root_of_the_host(runtime: RuntimeHost, nursery: trio.Nursery) -> None:
-    """He names its filter of seccomp, and by that answers its read at the gate. Another init stands for the one that
-    lived when the command was asked for."""
+async def test_fake_monitor_cannot_run_command_as_host_root(runtime: RuntimeHost, nursery: trio.Nursery) -> None:
+    """The attacker supplies a seccomp filter and uses it to answer the helper's synchronization read.
+
+    Another container's init stands in for the one that was alive when the command was requested.
+    """
     other, marker = await runtime.start(runtime.configure("c2")), runtime.directory / "marker"
     argv = [sys.executable, "-c", _SUPERVISOR, runtime.containers.directory / "c1/command"]
     account = await nursery.start(partial(trio.run_process, argv, stdout=subprocess.PIPE))

@@ -1,4 +1,4 @@
-"""Rules for device nodes on control groups of version 2."""
+"""Device rules on cgroup v2."""
 
 import subprocess
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ def group() -> Iterator[Path]:
 
 
 @pytest.mark.skipif(UNIFIED is None, reason="this host has no control groups of version 2")
-def test_only_what_a_rule_allows_can_be_used(group: Path, tmp_path: Path) -> None:
+def test_only_allowed_devices_can_be_used(group: Path, tmp_path: Path) -> None:
     def can(line: str) -> bool:
         words = ("sh", "-c", f"echo $$ > {group}/cgroup.procs && {line}")
         return subprocess.run(words, capture_output=True).returncode == 0

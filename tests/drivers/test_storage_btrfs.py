@@ -1,4 +1,4 @@
-"""What pools on btrfs alone do (the conformance suite has what all do)."""
+"""Behaviour specific to btrfs pools. The conformance suite covers what all drivers share."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from tests.harness.block import loop_device
 from tests.harness.namespaces import run
 
 
-async def test_a_device_is_taken_on_which_a_daemon_that_died_has_made_the_pool(tmp_path: Path) -> None:
+async def test_device_formatted_by_crashed_daemon_is_reused(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
     with loop_device(tmp_path) as device:
         await disk.make_on_device(Path(device), "lxd-node:p1")
@@ -20,7 +20,7 @@ async def test_a_device_is_taken_on_which_a_daemon_that_died_has_made_the_pool(t
         pool = find("btrfs")(tmp_path / "state", "p1", await made.create())
         await pool.create_volume(Volume(Kind.CUSTOM, "v"))
         await pool.unmount()
-        with pytest.raises(DriverError, match="holds the volumes of another pool"):
+        with pytest.raises(DriverError, match="contains volumes of another pool"):
             await made.create()
         await pool.mount()
         assert await pool.has_volume(Volume(Kind.CUSTOM, "v"))
@@ -28,7 +28,7 @@ async def test_a_device_is_taken_on_which_a_daemon_that_died_has_made_the_pool(t
 
 
 @pytest.mark.parametrize(("below", "is_direct"), [("ext4", True), ("ramfs", False)])
-async def test_the_file_of_a_pool_is_not_cached_where_that_can_be(tmp_path: Path, below: str, is_direct: bool) -> None:
+async def test_loop_file_uses_direct_io_where_supported(tmp_path: Path, below: str, is_direct: bool) -> None:
     (state := tmp_path / "state").mkdir()
     with loop_device(tmp_path) as device:
         run("mkfs.ext4", "-q", device)

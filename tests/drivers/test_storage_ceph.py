@@ -1,5 +1,7 @@
-"""What pools on Ceph do with its images, and who may use one, by Ceph's own tools: the kernel's rbd is not needed.
-Volumes themselves are in test_storage_conformance.py."""
+"""RBD images and their locks in Ceph pools, mostly tested with Ceph's tools and without the kernel's rbd.
+
+The conformance suite covers volumes.
+"""
 
 import json
 import os
@@ -48,14 +50,14 @@ def ceph(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ceph]:
 
 @pytest.fixture
 async def images(ceph: Ceph) -> Images:
-    """Those of a pool that is new for each test."""
+    """The images of an OSD pool that is recreated for each test."""
     if await Images(ACCESS).has_pool():
         ceph.run("ceph", "osd", "pool", "delete", "p1", "p1", "--yes-i-really-really-mean-it")
     assert (await Place(ACCESS).take("8", "me", reuses=False))[PRISTINE] == "true"
     return Images(ACCESS)
 
 
-async def test_an_image_that_was_removed_goes_with_its_last_clone(images: Images) -> None:
+async def test_deleted_image_is_removed_with_its_last_clone(images: Images) -> None:
     await images.make("a", MIB)
     await images.set("a", "note", "kept")
     await images.clone("a", "b")
@@ -68,7 +70,7 @@ async def test_an_image_that_was_removed_goes_with_its_last_clone(images: Images
     assert await images.names() == ["lxd_p1"]
 
 
-async def test_an_image_goes_of_which_a_killed_daemon_was_making_a_clone(ceph: Ceph, images: Images) -> None:
+async def test_image_is_deletable_after_interrupted_clone(ceph: Ceph, images: Images) -> None:
     await images.make("a", MIB)
     ceph.run("rbd", "snap", "create", "--no-progress", "p1/a@left")
     ceph.run("rbd", "clone", "p1/a@left", "--rbd-default-clone-format=2", "p1/b")
@@ -79,19 +81,19 @@ async def test_an_image_goes_of_which_a_killed_daemon_was_making_a_clone(ceph: C
 
 
 def break_off(ceph: Ceph, name: str) -> None:
-    """Leaves of an image what a killed `rbd create`, `clone` or `rm` can: it is listed, and cannot be opened."""
+    """Leave an image listed but impossible to open, as a killed `rbd create`, `clone` or `rm` can."""
     image = json.loads(ceph.run("rbd", "info", f"p1/{name}", "--format", "json"))["id"]
     ceph.run("rados", "-p", "p1", "rm", f"rbd_header.{image}")
 
 
-async def test_half_an_image_of_a_killed_tool_is_removed(ceph: Ceph, images: Images) -> None:
+async def test_partial_image_is_deletable(ceph: Ceph, images: Images) -> None:
     await images.make("a", MIB)
     break_off(ceph, "a")
     await images.delete("a")
     assert await images.names() == ["lxd_p1"]
 
 
-async def test_the_second_name_that_a_killed_rename_leaves_is_free(ceph: Ceph, images: Images) -> None:
+async def test_name_left_by_interrupted_rename_is_reusable(ceph: Ceph, images: Images) -> None:
     await images.make("a", MIB)
     for name in "bcde":
         ceph.run("rados", "-p", "p1", "cp", "rbd_id.a", f"rbd_id.{name}")
@@ -103,7 +105,7 @@ async def test_the_second_name_that_a_killed_rename_leaves_is_free(ceph: Ceph, i
     assert [await images.size(name) for name in "cde"] == [2 * MIB, 2 * MIB, MIB]
 
 
-async def test_an_image_goes_that_a_killed_tool_had_open(images: Images) -> None:
+async def test_image_is_deletable_after_its_watcher_is_killed(images: Images) -> None:
     await images.make("a", MIB)
     with watching("a"):
         pass
@@ -111,7 +113,7 @@ async def test_an_image_goes_that_a_killed_tool_had_open(images: Images) -> None
     assert await images.names() == ["lxd_p1"]
 
 
-async def test_a_member_removes_what_its_killed_daemon_has_left(ceph: Ceph, images: Images) -> None:
+async def test_member_cleans_up_its_own_crash_leftovers(ceph: Ceph, images: Images) -> None:
     for name in ("0", "a", "b", "zombie_alone", "zz"):
         await images.make(name, MIB)
     await images.clone("b", "c")
@@ -126,9 +128,7 @@ async def test_a_member_removes_what_its_killed_daemon_has_left(ceph: Ceph, imag
     assert [one["name"] for one in await ACCESS.rbd_json("snap", "ls", "p1/a")] == ["another.1"]
 
 
-async def test_a_chain_of_clones_is_cut_before_the_kernel_refuses_it(
-    images: Images, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_clone_chain_is_flattened_before_kernel_limit(images: Images, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_DEEPEST", 1)
     await images.make("0", MIB)
     for number in range(2):
@@ -139,7 +139,7 @@ async def test_a_chain_of_clones_is_cut_before_the_kernel_refuses_it(
 
 
 def change(name: str, size: int, *extents: tuple[int, bytes]) -> None:
-    """Gives an image a size, and writes to it. Ceph gives up the room of zeros."""
+    """Resize an image and write extents to it. Ceph deallocates extents of zeros."""
     records = b"".join(b"w" + struct.pack("<QQ", offset, len(data)) + data for offset, data in extents)
     difference = b"rbd diff v1\ns" + struct.pack("<Q", size) + records + b"e"
     subprocess.run(["rbd", "import-diff", "--no-progress", "-", f"p1/{name}"], input=difference, check=True)
@@ -154,8 +154,8 @@ async def played(blocks: list[bytes]) -> AsyncIterator[bytes]:
         yield block
 
 
-async def test_images_arrive_byte_for_byte_and_what_they_share_once(images: Images) -> None:
-    """Clones of a clone, which was written to, has given up room, and has grown and shrunk."""
+async def test_stream_copies_images_exactly_and_shared_data_once(images: Images) -> None:
+    """The images are clones of a clone that was written to, partly deallocated, grown and shrunk."""
     await images.make("base", MIB)
     change("base", 32 * MIB, (0, os.urandom(20 * MIB)), (25 * MIB - 7, b"across two blocks"))
     await images.clone("base", "a")
@@ -173,13 +173,13 @@ async def test_images_arrive_byte_for_byte_and_what_they_share_once(images: Imag
     assert list(map(digest, copies)) == before
     assert sum(map(len, blocks)) < 30 * MIB
     assert await ACCESS.rbd_json("snap", "ls", "p1/a") == await ACCESS.rbd_json("snap", "ls", "p1/b") == []
-    with pytest.raises(DriverError, match="ended too soon"):
+    with pytest.raises(DriverError, match="ended unexpectedly"):
         await streams.receive(images, ["half"], played(blocks[:5]))
 
 
 @pytest.mark.parametrize("kind", ["ext4", "btrfs"])
-async def test_a_container_goes_to_another_pool_with_its_snapshot(ceph: Ceph, tmp_path: Path, kind: str) -> None:
-    """As streams, unless the kernel would take the copy of its file system for the original."""
+async def test_container_is_copied_to_other_pool_with_snapshot(ceph: Ceph, tmp_path: Path, kind: str) -> None:
+    """The copy uses streams, unless the kernel would confuse the copied file system with the original."""
     require_ceph()
     config, volumes = {"volume.size": "128MiB", "volume.block.filesystem": kind}, [Volume(Kind.SNAPSHOT, "c1/s"), C1]
     one, two = [
@@ -199,9 +199,7 @@ async def test_a_container_goes_to_another_pool_with_its_snapshot(ceph: Ceph, tm
     await two.delete()
 
 
-async def test_a_host_that_is_gone_is_shut_out_by_who_takes_its_image(
-    ceph: Ceph, images: Images, tmp_path: Path
-) -> None:
+async def test_lock_takeover_blocklists_dead_host(ceph: Ceph, images: Images, tmp_path: Path) -> None:
     await images.make("a", MIB)
     devices = Devices(ACCESS, tmp_path)
     await devices._lock("a", "10.0.0.1:0/1")
@@ -212,18 +210,20 @@ async def test_a_host_that_is_gone_is_shut_out_by_who_takes_its_image(
     assert "10.0.0.1:0/1 " in ceph.run("ceph", "osd", "blocklist", "ls")
 
 
-async def test_an_image_that_a_host_uses_is_not_taken(images: Images, tmp_path: Path) -> None:
+async def test_lock_of_image_in_use_is_not_taken_over(images: Images, tmp_path: Path) -> None:
     await images.make("a", MIB)
     devices = Devices(ACCESS, tmp_path)
     with watching("a") as client:
         await devices._lock("a", client)
-        with pytest.raises(DriverError, match=r"p1/a is in use on the host 127.0.0.1, or was until half a minute"):
+        with pytest.raises(
+            DriverError, match=r"p1/a is in use on the host 127.0.0.1, or was within the last 30 seconds"
+        ):
             await devices._lock("a", "10.0.0.2:0/2")
 
 
 @contextmanager
 def watching(name: str) -> Iterator[str]:
-    """A client that has an image in use, as the kernel's would."""
+    """Run a client that watches an image, as the kernel's would, and yield its address."""
     image = json.loads(subprocess.check_output(["rbd", "info", f"p1/{name}", "--format", "json"]))["id"]
     command = ["rados", "-p", "p1", "watch", f"rbd_header.{image}"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as client:
@@ -233,8 +233,8 @@ def watching(name: str) -> Iterator[str]:
         client.kill()
 
 
-async def test_a_volume_is_mounted_by_one_member_at_a_time(ceph: Ceph, tmp_path: Path) -> None:
-    """Both are on this host, which has no other kernel: the lock is all that keeps them apart."""
+async def test_volume_is_mounted_by_one_member_at_a_time(ceph: Ceph, tmp_path: Path) -> None:
+    """Both members share this host's kernel, so only the lock separates them."""
     require_ceph()
     one = find("ceph")(tmp_path / "one", "p2", {"volume.size": "64MiB"})
     two = find("ceph")(tmp_path / "two", "p2", await one.create())
@@ -251,8 +251,8 @@ async def test_a_volume_is_mounted_by_one_member_at_a_time(ceph: Ceph, tmp_path:
     await one.delete()
 
 
-async def test_a_volume_that_was_taken_over_comes_back_with_what_is_in_it_now(ceph: Ceph, tmp_path: Path) -> None:
-    """Who had it was cut off, and still has it mounted."""
+async def test_volume_shows_current_data_after_takeover(ceph: Ceph, tmp_path: Path) -> None:
+    """The previous holder was blocklisted and still has the volume mounted."""
     require_ceph()
     one = find("ceph")(tmp_path / "one", "p3", {"volume.size": "64MiB"})
     two = find("ceph")(tmp_path / "two", "p3", await one.create())
@@ -271,7 +271,7 @@ async def test_a_volume_that_was_taken_over_comes_back_with_what_is_in_it_now(ce
     await one.delete()
 
 
-async def test_an_osd_pool_stays_while_others_have_volumes_in_it(images: Images) -> None:
+async def test_osd_pool_is_kept_while_it_has_foreign_volumes(images: Images) -> None:
     await images.make("container_theirs", MIB)
     await Place(ACCESS).release({PRISTINE: "true"})
     assert "container_theirs" in await images.names()
@@ -282,15 +282,13 @@ async def test_an_osd_pool_stays_while_others_have_volumes_in_it(images: Images)
     await images.delete("container_theirs")
     await Place(ACCESS).release(found | {"ceph.osd.force_reuse": "true"})
     assert await images.names() == ["lxd_p1"]
-    # Whoever has it may have been cut off before its storage pool came to be, and finds it again.
+    # The owner may have been interrupted before its storage pool was created, and can claim the OSD pool again.
     assert (await Place(ACCESS).take("8", "me", reuses=False))[PRISTINE] == "true"
     await Place(ACCESS).release({PRISTINE: "true"})
     assert not await images.has_pool()
 
 
-async def test_a_cluster_that_does_not_answer_is_named(
-    ceph: Ceph, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_error_names_unreachable_cluster(ceph: Ceph, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "away.conf").write_text(ceph.settings.replace("mon host = 127.0.0.1", "mon host = 127.0.0.2"))
     monkeypatch.setenv("CEPH_CONF", str(tmp_path / "away.conf"))
     with trio.fail_after(60), pytest.raises(DriverError, match='No monitor of the Ceph cluster "ceph" answers'):

@@ -1,4 +1,4 @@
-"""One suite for the contract of storage drivers, run against every driver that this host can serve."""
+"""The storage driver conformance suite, run against every driver that this host supports."""
 
 import os
 import stat
@@ -37,7 +37,7 @@ LAB = [pytest.param(name, marks=pytest.mark.lab) for name in (*_LVM, *_ZFS, *_CE
 
 @pytest.fixture(scope="module")
 def ceph_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ceph.Ceph]:
-    """One for all tests: it takes a while to make."""
+    """A Ceph cluster shared by all tests, because it is slow to create."""
     require_ceph()
     with ceph.running(tmp_path_factory.mktemp("ceph")) as made, pytest.MonkeyPatch.context() as patch:
         for name, value in made.environment.items():
@@ -62,7 +62,8 @@ async def pool(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
         made = find(driver)(tmp_path / "state", "p1", await made.create())
         matrix.note(request.param, made)
         yield made
-        if isinstance(made, Ceph) and made.is_mounted:  # What others may have in it keeps such a pool from going.
+        # A Ceph pool is not deleted while it has volumes, which may belong to others.
+        if isinstance(made, Ceph) and made.is_mounted:
             for volume in await made._all():
                 await made.delete_volume(volume)
         await made.delete()
@@ -70,7 +71,7 @@ async def pool(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
 
 @contextmanager
 def _source(driver: str, where: str, directory: Path) -> Iterator[dict[str, str]]:
-    """The configuration of a pool with the `source` that `where` says."""
+    """Yield a pool configuration with the kind of `source` that `where` names."""
     if not where:
         yield {"ceph.osd.pg_num": "1"} if driver == "ceph" else {}  # Each test waits for its placement groups.
     elif driver == "dir":
@@ -84,7 +85,7 @@ def _source(driver: str, where: str, directory: Path) -> Iterator[dict[str, str]
         with loop_device(directory) as device:
             subprocess.run(["vgcreate", "lxdn-theirs", device], check=True)
             yield {"source": "lxdn-theirs"}
-            subprocess.run(["vgremove", "lxdn-theirs"], check=True)  # It is still there, and empty.
+            subprocess.run(["vgremove", "lxdn-theirs"], check=True)  # The group must still exist, and be empty.
     elif where == "in a pool":
         subprocess.run(["ceph", "osd", "pool", "create", "lxdn-theirs", "8"], check=True)
         yield {"source": "lxdn-theirs"}
@@ -100,7 +101,7 @@ def _source(driver: str, where: str, directory: Path) -> Iterator[dict[str, str]
 
 
 async def a_small_system(root: Path) -> None:
-    """Puts what copies tend to lose into a tree: owners, modes, links, holes, attributes, a device-less fifo."""
+    """Create what copies tend to lose: owners, modes, links, holes, extended attributes and a FIFO."""
     (root / "rootfs/bin").mkdir(parents=True)
     program = root / "rootfs/bin/program"
     program.write_text("run\n")
@@ -127,15 +128,15 @@ def assert_same_system(root: Path) -> None:
     assert (root / "rootfs/bin").stat().st_mtime == 1
 
 
-async def test_a_pool_is_where_it_is_looked_for_and_goes_without_a_trace(pool: Driver) -> None:
+async def test_pool_is_created_and_deleted_without_leftovers(pool: Driver) -> None:
     assert pool.mount_point.is_dir()
     assert pool.mount_point.stat().st_mode & 0o777 == 0o700
     await pool.delete()
     assert not pool.mount_point.exists()
-    await pool.delete()  # a reconciler that was interrupted does it again
+    await pool.delete()  # An interrupted reconciler repeats the deletion.
 
 
-async def test_mounting_and_creating_again_change_nothing(pool: Driver) -> None:
+async def test_create_and_mount_are_idempotent(pool: Driver) -> None:
     await pool.create()
     await pool.create_volume(CUSTOM)
     await pool.mount()
@@ -144,7 +145,7 @@ async def test_mounting_and_creating_again_change_nothing(pool: Driver) -> None:
     assert await pool.has_volume(CUSTOM)
 
 
-async def test_a_volume_is_made_renamed_and_removed(pool: Driver) -> None:
+async def test_volume_create_rename_and_delete(pool: Driver) -> None:
     path = await pool.create_volume(CUSTOM)
     assert path == pool.path(CUSTOM) and path.is_dir()
     (path / "file").write_text("x")
@@ -157,24 +158,24 @@ async def test_a_volume_is_made_renamed_and_removed(pool: Driver) -> None:
     await pool.delete_volume(renamed)
 
 
-async def test_a_volume_that_exists_is_never_taken_over(pool: Driver) -> None:
+async def test_existing_volume_is_never_overwritten(pool: Driver) -> None:
     path = await pool.create_volume(CUSTOM)
     (path / "file").write_text("x")
-    with pytest.raises(DriverError, match="exists already"):
+    with pytest.raises(DriverError, match="already exists"):
         await pool.create_volume(CUSTOM)
     await pool.create_volume(Volume(Kind.CUSTOM, "other"))
-    with pytest.raises(DriverError, match="exists already"):
+    with pytest.raises(DriverError, match="already exists"):
         await pool.rename_volume(Volume(Kind.CUSTOM, "other"), "data")
     assert (path / "file").read_text() == "x"
 
 
-async def test_a_container_volume_comes_from_its_image(pool: Driver) -> None:
+async def test_container_volume_is_created_from_image(pool: Driver) -> None:
     path = await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
     assert_same_system(path)
     assert pool.path(C1).parent.stat().st_mode & 0o777 == 0o711
 
 
-async def test_containers_are_cloned_from_an_unpacked_image(pool: Driver) -> None:
+async def test_containers_are_cloned_from_image_volume(pool: Driver) -> None:
     if not pool.capabilities.optimized_images:
         pytest.skip(f"{pool.name} unpacks an image each time")
     image = Volume(Kind.IMAGE, "f" * 64)
@@ -188,7 +189,7 @@ async def test_containers_are_cloned_from_an_unpacked_image(pool: Driver) -> Non
     assert_same_system(pool.path(C1))
 
 
-async def test_an_image_that_does_not_unpack_leaves_no_volume(pool: Driver) -> None:
+async def test_failed_unpack_leaves_no_volume(pool: Driver) -> None:
     async def broken(root: Path) -> None:
         (root / "half").write_text("x")
         raise DriverError("Unpack failed")
@@ -198,7 +199,7 @@ async def test_an_image_that_does_not_unpack_leaves_no_volume(pool: Driver) -> N
     assert not await pool.has_volume(C1)
 
 
-async def test_a_creation_that_is_cancelled_leaves_no_volume(pool: Driver) -> None:
+async def test_cancelled_creation_leaves_no_volume(pool: Driver) -> None:
     async def endless(root: Path) -> None:
         (root / "half").write_text("x")
         scope.cancel()
@@ -209,7 +210,7 @@ async def test_a_creation_that_is_cancelled_leaves_no_volume(pool: Driver) -> No
     assert not await pool.has_volume(C1)
 
 
-async def test_a_copy_is_equal_and_apart(pool: Driver) -> None:
+async def test_copy_is_identical_and_independent(pool: Driver) -> None:
     source = await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
     target = await pool.copy_volume(C1, C2)
     assert_same_system(target)
@@ -217,7 +218,7 @@ async def test_a_copy_is_equal_and_apart(pool: Driver) -> None:
     assert (source / "rootfs/bin/program").read_text() == "run\n"
 
 
-async def test_a_snapshot_goes_with_its_directory(pool: Driver) -> None:
+async def test_deleting_last_snapshot_removes_parent_directory(pool: Driver) -> None:
     await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
     path = await pool.copy_volume(C1, SNAPSHOT)
     async with pool.mounted(SNAPSHOT):
@@ -227,8 +228,8 @@ async def test_a_snapshot_goes_with_its_directory(pool: Driver) -> None:
     assert not path.parent.exists()
 
 
-async def test_a_snapshot_with_a_long_name_is_whole_or_refused(pool: Driver) -> None:
-    """A backup chooses such names, and they grow where a backend wants them escaped."""
+async def test_snapshot_with_long_name_is_created_or_rejected_cleanly(pool: Driver) -> None:
+    """A backup can choose such names, and they get longer when a backend escapes them."""
     await pool.create_volume(C1)
     for name in ("\u044f" * 45, "a" + "-" * 30, "a" * 106):
         snapshot = Volume(Kind.SNAPSHOT, f"c1/{name}")
@@ -246,7 +247,7 @@ async def test_a_snapshot_with_a_long_name_is_whole_or_refused(pool: Driver) -> 
     assert await pool.found() == [C1]
 
 
-async def test_a_snapshot_is_restored_as_often_as_it_takes(pool: Driver) -> None:
+async def test_snapshot_can_be_restored_repeatedly(pool: Driver) -> None:
     path = await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
     await pool.copy_volume(C1, SNAPSHOT)
     (path / "rootfs/bin/program").write_text("RUN\n")
@@ -258,7 +259,7 @@ async def test_a_snapshot_is_restored_as_often_as_it_takes(pool: Driver) -> None
         assert not (path / "rootfs/new").exists()
 
 
-async def test_a_custom_volume_gets_the_files_of_its_snapshot_again(pool: Driver) -> None:
+async def test_custom_volume_is_restored_from_snapshot(pool: Driver) -> None:
     volume, snapshot = Volume(Kind.CUSTOM, "data"), Volume(Kind.CUSTOM_SNAPSHOT, "0a-1b")
     path = await pool.create_volume(volume)
     (path / "before").touch()
@@ -270,7 +271,7 @@ async def test_a_custom_volume_gets_the_files_of_its_snapshot_again(pool: Driver
     assert [one.name for one in path.iterdir()] == ["before"] and not await pool.has_volume(snapshot)
 
 
-async def test_a_snapshot_moves_with_its_container(pool: Driver) -> None:
+async def test_snapshot_is_renamed_with_its_container(pool: Driver) -> None:
     await pool.create_volume(C1)
     path = await pool.copy_volume(C1, SNAPSHOT)
     await pool.rename_volume(SNAPSHOT, "c2/before")
@@ -278,7 +279,7 @@ async def test_a_snapshot_moves_with_its_container(pool: Driver) -> None:
     assert not path.parent.exists()
 
 
-async def test_a_copy_crosses_pools(pool: Driver, tmp_path: Path) -> None:
+async def test_volume_is_copied_across_pools(pool: Driver, tmp_path: Path) -> None:
     await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
     other = find("dir")(tmp_path / "state", "p2", {})
     await other.create()
@@ -286,14 +287,14 @@ async def test_a_copy_crosses_pools(pool: Driver, tmp_path: Path) -> None:
     await other.delete()
 
 
-async def test_resources_count_what_is_there(pool: Driver) -> None:
+async def test_pool_resources_are_reported(pool: Driver) -> None:
     await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
     resources = await pool.resources()
     assert 0 < resources.used < resources.total
     assert 0 <= resources.inodes_used <= resources.inodes_total
 
 
-async def test_a_pool_grows_with_its_file(pool: Driver, tmp_path: Path) -> None:
+async def test_loop_backed_pool_can_grow(pool: Driver, tmp_path: Path) -> None:
     if "size" not in pool.config:
         pytest.skip("it lies in no file of its own")
     path = await pool.create_volume(C1, image=ImageContent("f" * 64, a_small_system))
@@ -303,7 +304,7 @@ async def test_a_pool_grows_with_its_file(pool: Driver, tmp_path: Path) -> None:
     assert_same_system(path)
 
 
-async def test_quotas_hold_or_are_refused(pool: Driver) -> None:
+async def test_quota_is_accepted_only_if_supported(pool: Driver) -> None:
     await pool.create_volume(C1)
     if pool.capabilities.quotas:
         await pool.set_quota(C1, 512 << 20)
@@ -314,7 +315,7 @@ async def test_quotas_hold_or_are_refused(pool: Driver) -> None:
 
 
 @pytest.mark.parametrize("driver", ["btrfs elsewhere", "dir", "dir elsewhere"])
-async def test_subvolumes_that_a_container_made_are_copied_and_removed(tmp_path: Path, driver: str) -> None:
+async def test_nested_subvolumes_are_copied_and_deleted(tmp_path: Path, driver: str) -> None:
     with mounted_btrfs(tmp_path) as top:
         (top / "state").mkdir()
         kind, _, elsewhere = driver.partition(" ")
@@ -339,7 +340,7 @@ async def test_subvolumes_that_a_container_made_are_copied_and_removed(tmp_path:
 
 
 async def _fill_read_only(outer: Path) -> None:
-    """Makes two subvolumes, one in the other."""
+    """Create two read-only subvolumes, one inside the other."""
     for path in (outer, outer / "deep"):
         subvolumes.create(path)
         (path / "file").write_text("kept")
@@ -347,7 +348,7 @@ async def _fill_read_only(outer: Path) -> None:
         await trio.run_process(["btrfs", "property", "set", path, "ro", "true"])
 
 
-async def test_a_full_btrfs_has_room_again_once_a_volume_is_removed(tmp_path: Path) -> None:
+async def test_full_btrfs_pool_has_space_after_volume_deletion(tmp_path: Path) -> None:
     made = find("btrfs")(tmp_path, "small", {"size": "120MiB"})
     pool = find("btrfs")(tmp_path, "small", await made.create())
     image = tmp_path / "image"
@@ -366,15 +367,15 @@ async def test_a_full_btrfs_has_room_again_once_a_volume_is_removed(tmp_path: Pa
         await pool.delete()
 
 
-async def test_a_device_with_data_is_refused(tmp_path: Path) -> None:
+async def test_btrfs_rejects_device_with_existing_data(tmp_path: Path) -> None:
     (tmp_path / "state").mkdir()
     with loop_device(tmp_path) as device:
         await trio.run_process(["mkfs.btrfs", "--quiet", device])
-        with pytest.raises(DriverError, match=f'{device} holds data already. .* run "wipefs --all {device}"'):
+        with pytest.raises(DriverError, match=f'{device} already contains data. .* run "wipefs --all {device}"'):
             await find("btrfs")(tmp_path / "state", "p1", {"source": device}).create()
 
 
-async def test_a_directory_on_another_file_system_is_refused(tmp_path: Path) -> None:
+async def test_btrfs_rejects_source_on_other_file_system(tmp_path: Path) -> None:
     (tmp_path / "there").mkdir()
     for source in (tmp_path / "there", tmp_path / "missing"):
         with pytest.raises(DriverError, match="does not reside on a BTRFS filesystem"):
@@ -382,8 +383,8 @@ async def test_a_directory_on_another_file_system_is_refused(tmp_path: Path) -> 
     assert (tmp_path / "there").is_dir() and not (tmp_path / "missing").exists()
 
 
-async def test_a_link_in_a_volume_leads_to_no_other_subvolume(tmp_path: Path) -> None:
-    """Somebody who still has a directory of the volume open puts it there while the volume is removed."""
+async def test_volume_deletion_does_not_follow_symlink_to_other_subvolume(tmp_path: Path) -> None:
+    """A process that still has a directory of the volume open plants the symlink during the deletion."""
     (tmp_path / "state").mkdir()
     pool = find("btrfs")(tmp_path / "state", "p1", {"size": "512MiB"})
     await pool.create()
@@ -401,14 +402,14 @@ async def test_a_link_in_a_volume_leads_to_no_other_subvolume(tmp_path: Path) ->
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(exchange)
-        with suppress(DriverError):  # What has been put there keeps the volume from going, at worst.
+        with suppress(DriverError):  # At worst, the symlink makes the deletion fail.
             await pool.delete_volume(CUSTOM)
         nursery.cancel_scope.cancel()
     assert victim.is_dir()
     await pool.delete()
 
 
-async def test_what_is_not_mounted_is_not_used(pool: Driver) -> None:
+async def test_is_mounted_follows_mount_and_unmount(pool: Driver) -> None:
     assert pool.is_mounted
     await pool.unmount()
     assert pool.is_mounted is (pool.config["source"] == str(pool.mount_point))

@@ -1,4 +1,4 @@
-"""What only the dir driver has: rules for where its pool may be (spec/storage.md 3)."""
+"""Behaviour specific to the dir driver: which source directories a pool may use."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.registry import find
 
 
-async def test_a_directory_with_something_in_it_is_refused_and_kept(tmp_path: Path) -> None:
+async def test_non_empty_source_is_rejected_and_kept(tmp_path: Path) -> None:
     source = tmp_path / "source"
     source.mkdir()
     (source / "precious").write_text("x")
@@ -27,7 +27,7 @@ async def test_a_directory_with_something_in_it_is_refused_and_kept(tmp_path: Pa
         ("{state}/storage-pools/p2", "are only valid under"),
     ],
 )
-async def test_other_places_are_refused(tmp_path: Path, source: str, words: str) -> None:
+async def test_invalid_source_paths_are_rejected(tmp_path: Path, source: str, words: str) -> None:
     state = tmp_path / "state"
     pool = find("dir")(state, "p1", {"source": source.format(state=state)})
     with pytest.raises(DriverError, match=words):
@@ -35,12 +35,12 @@ async def test_other_places_are_refused(tmp_path: Path, source: str, words: str)
     assert not state.exists()
 
 
-async def test_a_source_that_is_gone_is_named(tmp_path: Path) -> None:
+async def test_mount_fails_if_source_is_missing(tmp_path: Path) -> None:
     pool = find("dir")(tmp_path / "state", "p1", {"source": str(tmp_path / "source")})
     with pytest.raises(DriverError, match="does not exist"):
         await pool.mount()
 
 
-def test_a_driver_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_unknown_driver_error_lists_valid_drivers(tmp_path: Path) -> None:
     with pytest.raises(DriverError, match=r"Invalid value: ext4 \(not one of \[btrfs ceph dir lvm zfs\]\)"):
         find("ext4")(tmp_path, "p1", {})

@@ -1,4 +1,4 @@
-"""Pools that really are full: they warn, say why work fails, lose nothing, and go on when there is room."""
+"""Full pools warn, report the cause of failures, lose no data and recover once space is freed."""
 
 import fcntl
 import itertools
@@ -28,7 +28,7 @@ FULL = '^Storage pool "small" has used 100% of its '
 
 @asynccontextmanager
 async def small(directory: Path, driver: str) -> AsyncIterator[Driver]:
-    """A pool with an empty custom volume, and c1, whose note says "before" in its snapshot and "kept" now."""
+    """Yield a small pool with an empty custom volume and `c1`, whose file reads "kept" ("before" in its snapshot)."""
     config = {"size": "128MiB", "volume.size": "1GiB"}
     pool = find(driver)(directory, "small", await find(driver)(directory, "small", config).create())
     try:
@@ -61,14 +61,14 @@ async def copy_too_much(pool: Driver, directory: Path) -> None:
 async def assert_goes_on(pool: Driver) -> None:
     await pool.make_ready(C1)
     write(pool.path(C1) / "more", b"written")
-    await pool.unmount()  # What is read then comes from the disk.
+    await pool.unmount()  # Make the following reads come from disk.
     await pool.mount()
     assert (await pool.copy_volume(C1, C2) / "note").read_text() == "kept"
     async with pool.mounted(SNAPSHOT) as path:
         assert (path / "note").read_text() == "before"
 
 
-async def test_each_crossing_is_told_once(tmp_path: Path) -> None:
+async def test_each_threshold_crossing_is_logged_once(tmp_path: Path) -> None:
     async with small(tmp_path, "btrfs") as pool:
         fullness, told = Fullness(lambda: [pool]), []
         for share in (0.87, 0.91, 0.95, 0.87, 0.91, 0.5, 0.91):
@@ -91,17 +91,17 @@ async def fill_to(pool: Driver, share: float) -> None:
     await trio.run_process(["btrfs", "filesystem", "sync", file.parent])
 
 
-async def test_a_full_btrfs_loses_nothing(tmp_path: Path) -> None:
+async def test_full_btrfs_pool_loses_no_data(tmp_path: Path) -> None:
     async with small(tmp_path, "btrfs") as pool:
         with pytest.raises(OSError, match="No space left"):
             write(pool.path(CUSTOM) / "filler", bytes(130 * MIB))
-        with pytest.raises(DriverError, match="No space left on device: make room"):
+        with pytest.raises(DriverError, match="No space left on device: free up disk space"):
             await copy_too_much(pool, tmp_path)
         await pool.delete_volume(CUSTOM)
         await assert_goes_on(pool)
 
 
-async def test_a_disk_that_fills_below_the_file_of_a_pool_is_told_of(tmp_path: Path) -> None:
+async def test_full_disk_under_loop_file_is_reported(tmp_path: Path) -> None:
     (state := tmp_path / "state").mkdir()
     run("mount", "-t", "tmpfs", "-o", "size=32M", "tmpfs", str(state))
     try:
@@ -114,7 +114,10 @@ async def test_a_disk_that_fills_below_the_file_of_a_pool_is_told_of(tmp_path: P
 
             with pytest.raises(OSError, match="No space left"):
                 write(state / "filler", bytes(32 * MIB))
-            assert f"100% of its room on the host: make room in the file system of {state}/disks" in await told()
+            assert (
+                f"100% of its space on the host: free up space in the file system that contains {state}/disks"
+                in await told()
+            )
             for number in range(3000):
                 (pool.path(CUSTOM) / str(number)).write_bytes(bytes(1000))
             run("btrfs", "filesystem", "sync", str(pool.mount_point), check=False)
@@ -141,7 +144,7 @@ async def assert_refuses(pool: Driver, words: str) -> None:
 
 
 @pytest.mark.lab
-async def test_a_full_thin_pool_says_so_and_loses_nothing(tmp_path: Path) -> None:
+async def test_full_thin_pool_is_reported_and_loses_no_data(tmp_path: Path) -> None:
     require_thin_pools()
     async with small(tmp_path, "lvm") as pool:
         with pytest.raises(DriverError, match=FULL + "space: delete"):
@@ -154,20 +157,21 @@ async def test_a_full_thin_pool_says_so_and_loses_nothing(tmp_path: Path) -> Non
 
 
 @pytest.mark.lab
-async def test_a_thin_pool_without_room_for_metadata_goes_on_as_it_advises(tmp_path: Path) -> None:
+async def test_thin_pool_with_full_metadata_recovers_as_advised(tmp_path: Path) -> None:
     require_thin_pools()
     with loop_device(tmp_path) as device:
         async with small(tmp_path, "lvm") as pool:
             use_up_metadata(b"small-LXDThinPool-tpool")
-            await assert_refuses(pool, "room for metadata: give its volume group more room")
-            await trio.run_process(["sync", "--file-system", pool.path(C1)], check=False)  # Its journal gives up.
+            await assert_refuses(pool, "metadata space: extend its volume group")
+            # Makes the file system abort its journal.
+            await trio.run_process(["sync", "--file-system", pool.path(C1)], check=False)
             await trio.run_process(["vgextend", "small", device])
             await trio.run_process(["lvextend", "--poolmetadatasize", "+8M", "small/LXDThinPool"])
             await assert_goes_on(pool)
 
 
 def use_up_metadata(name: bytes) -> None:
-    """Makes empty thin devices until the kernel refuses. `dmsetup message` would have to be started 900 times."""
+    """Create empty thin devices until the kernel refuses. Uses ioctl to avoid 900 runs of `dmsetup message`."""
     target_message, size, start = 0xC138FD0E, 512, 312
     head = struct.pack("5I28x128s", 4, 0, 0, size, start, name).ljust(start + 8, b"\0")
     with open("/dev/mapper/control", "rb") as control, pytest.raises(OSError, match=r"not supported|No space"):

@@ -1,4 +1,4 @@
-"""A container that runs is copied in two passes, and may part hard links between them."""
+"""A running container is copied in two passes and may break hard links between the passes."""
 
 import shutil
 from collections.abc import AsyncIterator
@@ -17,7 +17,10 @@ from tests.harness.joined import joined
 
 
 class Container:
-    """Its `secret` becomes a file of its own once it has been copied. `shared` keeps all of its names."""
+    """A fake container that turns the hard link `secret` into a separate file after the first pass.
+
+    `shared` keeps all of its links.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.source, self.target = folder / "source", folder / "target"
@@ -45,17 +48,17 @@ class Container:
     def check_copy(self) -> None:
         secret, shared = ((self.target / name).stat() for name in ("secret", "shared"))
         assert (secret.st_nlink, secret.st_mode & 0o777) == (1, 0o600)
-        assert (shared.st_nlink, shared.st_ino) == (6, self.inode)  # It was not copied again.
+        assert (shared.st_nlink, shared.st_ino) == (6, self.inode)  # The file was not copied again.
 
 
-async def test_a_copy_has_them_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_copy_reflects_broken_hard_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tree, "_PAUSE", 0)
     container = Container(tmp_path)
     await tree.fill(container.source, container.target, still=container)
     container.check_copy()
 
 
-async def test_a_move_has_them_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_move_reflects_broken_hard_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     container, (here, there) = Container(tmp_path), joined()
     sending, receiving = await here.get("files"), await there.get("files")
     peers: Any = SimpleNamespace(connected=nullcontext)

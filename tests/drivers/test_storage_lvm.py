@@ -1,5 +1,7 @@
-"""What a pool does to a volume group that others use as well, by LVM's own tools: they write down what is in a group
-without the kernel's device mapper too. Volumes themselves are in test_storage_conformance.py."""
+"""Behaviour specific to LVM pools: shared volume groups, interrupted clones and oversized volumes.
+
+LVM's tools can edit a group's metadata without device mapper. The conformance suite covers volumes.
+"""
 
 import subprocess
 from collections.abc import Iterator
@@ -39,7 +41,7 @@ def volumes() -> list[str]:
     return subprocess.check_output(["lvs", "--noheadings", "-o", "lv_name", GROUP], text=True).split()
 
 
-async def test_a_pool_that_goes_leaves_what_others_have_in_its_group(group: str, tmp_path: Path) -> None:
+async def test_pool_deletion_keeps_foreign_logical_volumes(group: str, tmp_path: Path) -> None:
     place = Place(tmp_path, "p1", {"source": group, "lvm.use_thinpool": "false"})
     await place.take("")
     make("containers_c1", "containers_c1-s1", "database")
@@ -49,7 +51,7 @@ async def test_a_pool_that_goes_leaves_what_others_have_in_its_group(group: str,
 
 
 def clone_until(message: int, trace: Path) -> None:
-    """Clones c1, by a tool that dies before one of its messages to the thin pool. Runs before find that call."""
+    """Clone c1 and kill lvcreate before the given message to the thin pool. Trial runs locate that ioctl."""
     strace = ("strace", "-o", str(trace), "-e", "trace=ioctl", "-P", "/dev/mapper/control")
     disk = run("vgs", "--noheadings", "--options", "pv_name", "cut").strip()
     alone = ("--devices", disk, "--config", "activation{monitoring=0}")  # Other devices would add calls.
@@ -59,7 +61,7 @@ def clone_until(message: int, trace: Path) -> None:
         run("lvremove", *alone, "--force", "cut/containers_c2")
     numbers = [number for number, call in enumerate(calls(trace), 1) if call == "DM_TARGET_MSG"]
     run(*strace, "-e", f"inject=ioctl:signal=KILL:when={numbers[message]}", *clone, check=False)
-    run("dmsetup", "resume", "cut-LXDThinPool-tpool", "cut-containers_c1")  # After a boot none is suspended.
+    run("dmsetup", "resume", "cut-LXDThinPool-tpool", "cut-containers_c1")  # No device is suspended after a reboot.
     assert calls(trace)[-1] == "DM_TARGET_MSG" and calls(trace).count("DM_TARGET_MSG") == message + 1
 
 
@@ -69,7 +71,7 @@ def calls(trace: Path) -> list[str]:
 
 @pytest.mark.lab
 @pytest.mark.parametrize("message", [0, 1], ids=["noted", "made but not counted"])
-async def test_a_thin_pool_is_of_use_after_a_power_cut_within_a_clone(message: int, tmp_path: Path) -> None:
+async def test_thin_pool_is_usable_after_power_loss_during_clone(message: int, tmp_path: Path) -> None:
     require_thin_pools()
     pool = Lvm(tmp_path, "cut", await Lvm(tmp_path, "cut", {"size": "256MiB", "volume.size": "32MiB"}).create())
     try:
@@ -84,7 +86,7 @@ async def test_a_thin_pool_is_of_use_after_a_power_cut_within_a_clone(message: i
 
 
 @pytest.mark.lab
-async def test_a_volume_far_larger_than_its_pool_is_refused(tmp_path: Path) -> None:
+async def test_volume_far_larger_than_pool_is_rejected(tmp_path: Path) -> None:
     require_thin_pools()
     pool = Lvm(tmp_path, "small", await Lvm(tmp_path, "small", {"size": "256MiB", "volume.size": "32MiB"}).create())
     try:

@@ -1,4 +1,4 @@
-"""What drivers have in common whose volumes must be mounted, with volumes of ext4 in files: no kernel lacks those."""
+"""The base class of drivers that mount each volume, tested with ext4 image files, which every kernel supports."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
@@ -19,7 +19,7 @@ SNAPSHOT = Volume(Kind.SNAPSHOT, "c1/s1")
 
 
 class Files(Mounting):
-    """Each volume is a file of the pool's directory `files`, called KIND:NAME."""
+    """A driver that stores each volume as a file named KIND:NAME in the directory `files`."""
 
     name = "files"
     version = "1"
@@ -91,14 +91,14 @@ async def pool(tmp_path: Path) -> AsyncIterator[Files]:
 
 
 class Killed(BaseException):
-    """The daemon ends here, and takes nothing back."""
+    """Simulates a daemon crash, in which nothing is rolled back."""
 
 
 _STEPS = ("_clone", "_disappear", "_destroy", "_rename", "_appear")
 
 
 async def _is_killed(work: Callable[[], Awaitable[None]], pool: Files, after: int) -> bool:
-    """Does some work on a pool, as a daemon that is killed after a number of steps; then the next one has the pool."""
+    """Run work on a pool, crash after a number of steps and remount. Returns whether the crash was reached."""
     left = after
 
     def counted(step: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
@@ -128,7 +128,7 @@ async def _is_killed(work: Callable[[], Awaitable[None]], pool: Files, after: in
     return True
 
 
-async def test_a_restore_is_repeated_wherever_a_daemon_was_killed(pool: Files) -> None:
+async def test_restore_can_be_repeated_after_crash_at_any_step(pool: Files) -> None:
     await pool.create_volume(C1)
     note = pool.path(C1) / "note"
     note.write_text("before")
@@ -144,7 +144,7 @@ async def test_a_restore_is_repeated_wherever_a_daemon_was_killed(pool: Files) -
     assert steps > 5
 
 
-async def test_a_volume_is_renamed_or_not_wherever_a_daemon_was_killed(pool: Files) -> None:
+async def test_rename_is_atomic_after_crash_at_any_step(pool: Files) -> None:
     await pool.create_volume(C1)
     (pool.path(C1) / "note").write_text("kept")
     names, steps = ["c1", "c2"], 0
@@ -156,7 +156,7 @@ async def test_a_volume_is_renamed_or_not_wherever_a_daemon_was_killed(pool: Fil
     assert steps > 2
 
 
-async def test_a_snapshot_into_which_a_killed_daemon_was_looking_is_unmounted(pool: Files) -> None:
+async def test_snapshot_left_mounted_by_crash_is_unmounted(pool: Files) -> None:
     await pool.create_volume(SNAPSHOT)
     async with pool.mounted(SNAPSHOT) as path:
         mounting._brought.clear()
@@ -164,10 +164,10 @@ async def test_a_snapshot_into_which_a_killed_daemon_was_looking_is_unmounted(po
         assert not path.is_mount()
 
 
-async def test_a_volume_that_went_read_only_or_was_not_there_is_of_use_at_the_next_start(pool: Files) -> None:
+async def test_read_only_or_missing_volume_recovers_at_next_start(pool: Files) -> None:
     await pool.create_volume(C1)
     path, hidden = pool.path(C1), pool.file(C1).with_name("hidden")
-    await run("mount", "-o", "remount,ro", path)  # As the kernel does it when it cannot write.
+    await run("mount", "-o", "remount,ro", path)  # As the kernel does after a write error.
     await pool.make_ready(C1)
     (path / "note").write_text("kept")
     await run("umount", path)

@@ -1,4 +1,4 @@
-"""Subvolumes that lie in a volume on btrfs stay subvolumes, with their flag, and count towards its size."""
+"""Subvolumes nested in a btrfs volume stay subvolumes, keep their read-only flag and count toward the quota."""
 
 import os
 from collections.abc import AsyncIterator
@@ -26,7 +26,7 @@ async def _pool(state: Path, name: str, **config: str) -> Btrfs:
 
 @pytest.fixture
 async def pool(tmp_path: Path) -> AsyncIterator[Btrfs]:
-    """With the volume `C1`, in which subvolumes lie."""
+    """A pool with the volume `C1`, which has nested subvolumes."""
     made = await _pool(tmp_path, "p1")
     try:
         (await made.create_volume(C1) / "rootfs").mkdir()
@@ -37,7 +37,7 @@ async def pool(tmp_path: Path) -> AsyncIterator[Btrfs]:
             await made.delete()
 
 
-async def test_they_stay_in_snapshots_copies_and_restores(pool: Btrfs) -> None:
+async def test_subvolumes_survive_snapshot_copy_and_restore(pool: Btrfs) -> None:
     os.utime(pool.path(C1) / "rootfs", (5, 5))
     await pool.copy_volume(C1, OLD)
     (pool.path(C1) / "rootfs/a/file").write_text("later")
@@ -49,7 +49,7 @@ async def test_they_stay_in_snapshots_copies_and_restores(pool: Btrfs) -> None:
         assert (pool.path(volume) / "rootfs").stat().st_mtime == 5
 
 
-async def test_they_stay_in_another_pool_of_the_same_file_system(tmp_path: Path) -> None:
+async def test_subvolumes_survive_copy_to_pool_on_same_file_system(tmp_path: Path) -> None:
     with mounted_btrfs(tmp_path) as top:
         one, other = [await _pool(top / "state", name, source=str(top / name)) for name in ("p1", "p2")]
         try:
@@ -62,12 +62,12 @@ async def test_they_stay_in_another_pool_of_the_same_file_system(tmp_path: Path)
             await other.delete()
 
 
-async def test_too_many_become_directories(pool: Btrfs, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_too_many_subvolumes_become_directories(pool: Btrfs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nesting, "MOST", len(NESTED) - 1)
     assert shape(await pool.copy_volume(C1, C2)) == dict.fromkeys(NESTED, "directory")
 
 
-async def test_one_that_lies_too_deep_leaves_no_half_snapshot(pool: Btrfs) -> None:
+async def test_too_deep_subvolume_leaves_no_partial_snapshot(pool: Btrfs) -> None:
     script = "for i in $(seq 25); do mkdir $0; cd -P $0; done; btrfs -q subvolume create deep || true"
     await trio.run_process(["bash", "-ec", script, "x" * 160], cwd=pool.path(C1))
     assert len(nesting.numbers(pool.path(C1))) == len(NESTED) + 1
@@ -75,10 +75,8 @@ async def test_one_that_lies_too_deep_leaves_no_half_snapshot(pool: Btrfs) -> No
     assert not await pool.has_volume(C2)
 
 
-async def test_a_link_that_takes_the_place_of_a_directory_leads_nowhere(
-    pool: Btrfs, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It comes after the subvolumes were listed, and before the snapshot."""
+async def test_copy_does_not_follow_swapped_symlink(pool: Btrfs, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The symlink appears after the subvolumes are listed and before the snapshot is taken."""
     victim, real = await pool.create_volume(Volume(Kind.CUSTOM, "victim")), subvolumes.snapshot
     (victim / "a").mkdir()
 
@@ -93,7 +91,7 @@ async def test_a_link_that_takes_the_place_of_a_directory_leads_nowhere(
     assert not subvolumes.has_others(victim) and list(victim.rglob("*")) == [victim / "a"]
 
 
-async def test_they_count_towards_the_size_until_it_is_lifted(pool: Btrfs) -> None:
+async def test_subvolumes_count_toward_quota_until_it_is_removed(pool: Btrfs) -> None:
     (pool.path(C1) / "rootfs/a/before").write_bytes(os.urandom(10 << 20))
     copy = await pool.copy_volume(C1, C2)
     for _again in range(2):
@@ -106,9 +104,11 @@ async def test_they_count_towards_the_size_until_it_is_lifted(pool: Btrfs) -> No
 
 
 @pytest.mark.parametrize("by_hand", [False, True], ids=["of ours", "by hand"])
-async def test_a_snapshot_of_them_lifts_no_limit_in_the_pool(pool: Btrfs, by_hand: bool) -> None:
-    """The kernel stops counting the whole file system at a snapshot of what is in a group. Where the daemon has not
-    caused that, its next look at the pool finds it."""
+async def test_snapshot_of_subvolumes_does_not_disable_quotas(pool: Btrfs, by_hand: bool) -> None:
+    """Snapshotting a member of a qgroup stops quota accounting for the whole file system.
+
+    If someone else took the snapshot, the daemon's next check of the pool detects this.
+    """
     other = await pool.create_volume(C2)
     for volume in (C1, C2):
         await pool.set_quota(volume, 20 << 20)
@@ -125,8 +125,8 @@ async def test_a_snapshot_of_them_lifts_no_limit_in_the_pool(pool: Btrfs, by_han
             (folder / "second").write_bytes(os.urandom(15 << 20))
 
 
-async def test_a_volume_beyond_its_size_is_restored_and_removed(pool: Btrfs) -> None:
-    """The kernel wants room by the limit even to remove a subvolume, or to make it writable."""
+async def test_volume_over_quota_can_be_restored_and_deleted(pool: Btrfs) -> None:
+    """The kernel needs free quota even to delete a subvolume or to make it writable."""
     (pool.path(C1) / "rootfs/a/large").write_bytes(os.urandom(10 << 20))
     await pool.set_quota(C1, 5 << 20)
     await pool.copy_volume(C1, OLD)
@@ -137,7 +137,7 @@ async def test_a_volume_beyond_its_size_is_restored_and_removed(pool: Btrfs) -> 
     assert nesting.numbers(pool.mount_point) == []
 
 
-async def test_a_group_goes_after_its_volume(pool: Btrfs) -> None:
+async def test_qgroup_is_removed_after_its_volume(pool: Btrfs) -> None:
     groups = disk.KNOWN / subvolumes.file_system(pool.mount_point) / "qgroups"
     await pool.set_quota(C1, 20 << 20)
     await trio.run_process(["btrfs", "qgroup", "create", "1/100", pool.mount_point])
@@ -154,7 +154,7 @@ async def test_a_group_goes_after_its_volume(pool: Btrfs) -> None:
     assert [one.name for one in groups.glob("1_*")] == ["1_100"]
 
 
-async def test_files_with_the_same_number_in_two_of_them_get_their_owners(pool: Btrfs) -> None:
+async def test_shift_handles_equal_inode_numbers_in_two_subvolumes(pool: Btrfs) -> None:
     top = await pool.create_volume(C2)
     for name in "ab":
         subvolumes.create(top / name)
@@ -165,7 +165,7 @@ async def test_files_with_the_same_number_in_two_of_them_get_their_owners(pool: 
 
 
 @pytest.mark.parametrize("flat", [False, True], ids=["this version", "an older version"])
-async def test_they_go_as_streams_to_who_takes_them(pool: Btrfs, tmp_path: Path, flat: bool) -> None:
+async def test_subvolumes_are_streamed_if_receiver_supports_them(pool: Btrfs, tmp_path: Path, flat: bool) -> None:
     await pool.copy_volume(C1, OLD)
     subvolumes.create(pool.path(C1) / os.fsdecode(b"rootfs/no\xff\ntext"))
     other = await _pool(tmp_path, "p2")

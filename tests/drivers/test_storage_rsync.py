@@ -1,4 +1,4 @@
-"""Volumes between two rsyncs over an in-memory stream, as over a migration's websocket."""
+"""Volume transfer between two rsync processes over an in-memory stream that replaces the migration websocket."""
 
 import os
 from collections.abc import Awaitable
@@ -15,7 +15,7 @@ from lxdnode.drivers.storage import rsync
 
 
 class Side:
-    """One end of a stream both ways."""
+    """One end of a bidirectional stream."""
 
     def __init__(self, send: trio.MemorySendChannel[bytes], receive: trio.MemoryReceiveChannel[bytes]) -> None:
         self._send = send
@@ -32,20 +32,20 @@ class Side:
 
 
 def sides() -> tuple[Side, Side]:
-    """Two ends that are joined."""
+    """Return two connected ends."""
     there, back = trio.open_memory_channel[bytes](0), trio.open_memory_channel[bytes](0)
     return Side(there[0], back[1]), Side(back[0], there[1])
 
 
 async def transfer(source: Path, target: Path, one: Side, other: Side) -> None:
-    """Sends a directory to another one."""
+    """Transfer a directory into another directory."""
     features = {"xattrs", "delete"}
     async with trio.open_nursery() as nursery:
         nursery.start_soon(partial(rsync.send, source, one, features=features))
         nursery.start_soon(partial(rsync.receive, target, other, features=features))
 
 
-async def test_a_tree_arrives_as_it_was_and_the_stream_serves_again(tmp_path: Path) -> None:
+async def test_tree_is_transferred_intact_and_stream_is_reusable(tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     (source / "deep").mkdir(parents=True)
     target.mkdir()
@@ -66,7 +66,7 @@ async def test_a_tree_arrives_as_it_was_and_the_stream_serves_again(tmp_path: Pa
     assert (target / "more").read_text() == "later"
 
 
-async def test_a_receiver_that_cannot_write_says_why_on_its_side(tmp_path: Path) -> None:
+async def test_receiver_reports_write_error(tmp_path: Path) -> None:
     source = tmp_path / "source"
     source.mkdir()
     (source / "file").write_text("x")
@@ -89,11 +89,11 @@ async def test_a_receiver_that_cannot_write_says_why_on_its_side(tmp_path: Path)
 
 
 @pytest.mark.parametrize("work", [rsync.send, rsync.receive])
-async def test_rsync_ends_with_its_transfer_and_leaves_no_file_open(tmp_path: Path, work: Any) -> None:
+async def test_cancelled_transfer_leaks_no_process_or_descriptor(tmp_path: Path, work: Any) -> None:
     own, (one, _other) = psutil.Process(), sides()
     before = own.num_fds()
     with pytest.raises(trio.TooSlowError), trio.fail_after(0.3):
-        await work(tmp_path, one)  # Nobody takes what it says.
+        await work(tmp_path, one)  # Nothing reads the other end.
     assert not [child for child in own.children() if child.name() == "rsync"]
     assert own.num_fds() == before
 

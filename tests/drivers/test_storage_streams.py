@@ -1,4 +1,4 @@
-"""Streams of btrfs that somebody has made to keep the host busy."""
+"""btrfs send streams, including those crafted to exhaust the host's resources."""
 
 import os
 import struct
@@ -23,7 +23,7 @@ CLONED, CLONED_TRANSACTION, CLONED_PATH, CLONED_OFFSET = 20, 21, 22, 23
 
 
 async def receive(directory: Path, stream: bytes, size: int = 0) -> None:
-    """Receives a stream, after which come zeros up to `size`. They take no room in the tarball."""
+    """Receive a stream padded with zeros to `size`. The padding is sparse in the tarball."""
     (directory / "container.bin").write_bytes(stream)
     os.truncate(directory / "container.bin", max(size, len(stream)))
     await trio.run_process(["tar", "--sparse", "-cf", "backup.tar", "container.bin"], cwd=directory)
@@ -32,21 +32,21 @@ async def receive(directory: Path, stream: bytes, size: int = 0) -> None:
         await streams.unpack(directory / "backup.tar", ["container.bin"], top / "place")
 
 
-async def test_a_command_says_in_vain_how_much_memory_it_takes(tmp_path: Path) -> None:
+async def test_huge_command_length_hits_memory_limit(tmp_path: Path) -> None:
     with pytest.raises(DriverError, match="not enough memory"):
         await receive(tmp_path, BEGIN + struct.pack("<IHI", 1 << 30, SUBVOL, 0), 1 << 30)
     assert (tmp_path / "backup.tar").stat().st_size < 1 << 20
 
 
-async def test_a_stream_fills_no_memory_of_the_host_with_files(tmp_path: Path) -> None:
-    """Above the volume is what holds the tool's own mounts."""
+async def test_stream_cannot_create_files_in_sandbox_tmpfs(tmp_path: Path) -> None:
+    """Above the volume is the in-memory file system that holds the sandbox's mounts."""
     begin = command(SUBVOL, _15=b"s", _1=uuid.uuid4().bytes, _2=struct.pack("<Q", 1))
     made = command(MKFILE, _15=b"../../../file", _3=struct.pack("<Q", 1))
     with pytest.raises(DriverError, match="Read-only file system"):
         await receive(tmp_path, BEGIN + begin + made + command(END))
 
 
-async def test_a_pipe_holds_up_a_stream_for_a_while(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_blocked_on_fifo_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "_PATIENCE", 3.0)
     own, none, one = uuid.uuid4().bytes, bytes(8), struct.pack("<Q", 1)
     commands = [
@@ -58,12 +58,12 @@ async def test_a_pipe_holds_up_a_stream_for_a_while(tmp_path: Path, monkeypatch:
         (END, {}),
     ]  # fmt: skip
     made = [command(number, **{f"_{key}": value for key, value in fields.items()}) for number, fields in commands]
-    with pytest.raises(DriverError, match=r"receiving container\.bin took more than 3 seconds and was ended"):
+    with pytest.raises(DriverError, match=r"receiving container\.bin took more than 3 seconds and was killed"):
         await receive(tmp_path, BEGIN + b"".join(made))
 
 
-async def test_a_stream_that_breaks_off_leaves_nothing(tmp_path: Path) -> None:
-    """As when the member dies to which a container moves."""
+async def test_interrupted_send_leaves_nothing_behind(tmp_path: Path) -> None:
+    """This happens when the target member of a move dies."""
     made = Btrfs(tmp_path, "p1", {"size": "512MiB"})
     pool = Btrfs(tmp_path, "p1", await made.create())
     try:
@@ -75,8 +75,8 @@ async def test_a_stream_that_breaks_off_leaves_nothing(tmp_path: Path) -> None:
         await pool.delete()
 
 
-def test_only_what_is_of_one_origin_is_told_as_a_difference(tmp_path: Path) -> None:
-    """Between others the kernel confuses files that have the same number by chance."""
+def test_incremental_send_requires_common_origin(tmp_path: Path) -> None:
+    """Between unrelated subvolumes, the kernel confuses files that happen to have the same inode number."""
     with mounted_btrfs(tmp_path) as top:
         first, second, third, other = paths = [top / name for name in ("first", "second", "third", "other")]
         subvolumes.create(first)

@@ -1,5 +1,7 @@
-"""What a pool on ZFS does to what others have beside it, and what it does when something is broken. What it has in
-common with other drivers is in test_storage_conformance.py."""
+"""Behaviour specific to ZFS pools: foreign datasets, damage, crashes and send streams.
+
+The conformance suite covers what all drivers share.
+"""
 
 import os
 import subprocess
@@ -33,7 +35,7 @@ def zfs() -> None:
 
 @asynccontextmanager
 async def made(directory: Path, name: str) -> AsyncIterator[Zfs]:
-    """A pool in a file, whose zpool has a name that nobody else uses."""
+    """Yield a loop-backed pool whose zpool has a unique name."""
     made = Zfs(directory, name, {"size": "256MiB", "zfs.pool_name": f"lxdn-{name}"})
     made = Zfs(directory, name, await made.create())
     try:
@@ -43,17 +45,17 @@ async def made(directory: Path, name: str) -> AsyncIterator[Zfs]:
 
 
 def run(*words: str | Path) -> list[str]:
-    """The lines that a tool prints."""
+    """Run a command and return its output lines."""
     return subprocess.run(words, check=True, capture_output=True, text=True).stdout.splitlines()
 
 
-async def test_a_damaged_zpool_does_not_keep_its_pool(tmp_path: Path) -> None:
+async def test_pool_with_damaged_zpool_can_be_deleted(tmp_path: Path) -> None:
     async with made(tmp_path, "broken") as pool:
         await pool.create_volume(C1)
         await pool.unmount()
         run("zpool", "export", "lxdn-broken")
         file = tmp_path / "disks/broken.img"
-        with file.open("r+b") as disk:  # The labels at both ends stay.
+        with file.open("r+b") as disk:  # Keep the labels at both ends.
             disk.seek(1 << 20)
             disk.write(os.urandom(240 << 20))
         with pytest.raises(DriverError, match="cannot import"):
@@ -62,25 +64,25 @@ async def test_a_damaged_zpool_does_not_keep_its_pool(tmp_path: Path) -> None:
         assert not file.exists()
 
 
-async def test_what_somebody_has_cloned_stays_with_what_it_needs(tmp_path: Path) -> None:
+async def test_foreign_clone_prevents_deletion_of_its_origin(tmp_path: Path) -> None:
     async with made(tmp_path, "shared") as pool:
         (await pool.create_volume(C1) / "note").write_text("kept")
         run("zfs", "snapshot", "lxdn-shared/containers/c1@mine")
         run("zfs", "clone", "lxdn-shared/containers/c1@mine", "lxdn-shared/mine")
         for remove in (partial(pool.delete_volume, C1), pool.delete):
-            with pytest.raises(DriverError, match=r'cloned of it \(lxdn-shared/mine\): .* run "zfs promote" on it'):
+            with pytest.raises(DriverError, match=r'of this pool \(lxdn-shared/mine\)\. .* run "zfs promote" on them'):
                 await remove()
             await pool.mount()
             assert (pool.path(C1) / "note").read_text() == "kept"
         run("zfs", "promote", "lxdn-shared/mine")
         await pool.delete_volume(C1)
-        with pytest.raises(DriverError, match="lxdn-shared/mine would go with lxdn-shared"):
+        with pytest.raises(DriverError, match="Deleting lxdn-shared would also destroy lxdn-shared/mine"):
             await pool.delete()
         run("zfs", "destroy", "-r", "lxdn-shared/mine")
 
 
 async def look_for_older_states(directory: str) -> None:
-    """Prints what `.zfs/snapshot` shows in a volume of which something was deleted."""
+    """Print what `.zfs/snapshot` shows in a volume from which a file was deleted."""
     async with made(Path(directory), "old") as pool:
         path = await pool.create_volume(Volume(Kind.CUSTOM, "data"))
         (path / "secret").write_text("deleted")
@@ -90,8 +92,8 @@ async def look_for_older_states(directory: str) -> None:
         print(older.name, [file.name for file in older.iterdir()])
 
 
-def test_nobody_finds_older_states_in_a_volume(tmp_path: Path) -> None:
-    """The kernel mounts them where the host's first process sees them, which has other mounts than the tests."""
+def test_zfs_snapshot_directory_reveals_no_files(tmp_path: Path) -> None:
+    """The kernel mounts snapshots in the mount namespace of PID 1, which is not that of the tests."""
     script = "import sys, trio; from tests.drivers import test_storage_zfs as here; "
     script += "trio.run(here.look_for_older_states, sys.argv[1])"
     paths = f"PYTHONPATH={ROOT}:{os.environ.get('PYTHONPATH', '')}"
@@ -99,10 +101,8 @@ def test_nobody_finds_older_states_in_a_volume(tmp_path: Path) -> None:
     assert run(*words) == ["older []"]
 
 
-async def test_a_snapshot_of_a_daemon_that_died_goes_when_the_pool_is_mounted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """And those of others stay."""
+async def test_snapshot_left_by_crash_is_removed_at_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Snapshots created by others are kept."""
     real = datasets.zfs
 
     async def killed(*words: str) -> list[list[str]]:
@@ -123,8 +123,8 @@ async def test_a_snapshot_of_a_daemon_that_died_goes_when_the_pool_is_mounted(
         assert run(*list_all) == ["lxdn-died/containers/c1@daily"]
 
 
-async def test_what_volumes_share_goes_to_another_pool_once(tmp_path: Path) -> None:
-    """Those of a copy, too, whose common origin is no volume of its own."""
+async def test_shared_data_is_sent_to_other_pool_once(tmp_path: Path) -> None:
+    """This also holds for a copy, whose common origin is not a volume itself."""
     sent = 0
 
     async def counted(blocks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
@@ -163,8 +163,8 @@ def packed(*files: Path) -> Path:
     return files[0].with_name("backup")
 
 
-async def test_volumes_that_are_not_of_one_origin_go_through_a_backup(tmp_path: Path) -> None:
-    """A plain import makes such ones."""
+async def test_volumes_without_common_origin_survive_backup(tmp_path: Path) -> None:
+    """A non-optimized import creates such volumes."""
     volumes, copies = [SNAPSHOTS[0], C1], {"0": Volume(Kind.SNAPSHOT, "c2/s0"), "1": C2}
     files = [tmp_path / name for name in copies]
     async with made(tmp_path, "line") as pool:
@@ -183,7 +183,7 @@ async def test_volumes_that_are_not_of_one_origin_go_through_a_backup(tmp_path: 
         assert run("zfs", "list", "-H", "-r", "-t", "snapshot", "lxdn-line") == []
 
 
-async def test_a_backup_brings_no_properties_and_builds_on_no_other_volume(tmp_path: Path) -> None:
+async def test_backup_stream_with_properties_or_foreign_parent_is_rejected(tmp_path: Path) -> None:
     async with made(tmp_path, "wary") as pool:
         await pool.create_volume(C1)
         old, new = (f"lxdn-wary/containers/c1@{name}" for name in ("old", "new"))
@@ -191,6 +191,6 @@ async def test_a_backup_brings_no_properties_and_builds_on_no_other_volume(tmp_p
         run("zfs", "snapshot", new)
         for options in (["-p"], ["-i", old]):
             run("sh", "-c", 'zfs send "$@" > "$0"', tmp_path / "stream", *options, new)
-            with pytest.raises(DriverError, match="stream is not a plain stream of ZFS"):
+            with pytest.raises(DriverError, match="stream is not a plain ZFS stream"):
                 await pool.unpack(packed(tmp_path / "stream"), {"stream": C2})
         assert await pool._all() == [C1]

@@ -1,5 +1,4 @@
-"""Attackers as stories: each works on a real container, image, backup, stream or connection of a server, and looks for
-a way to files of the host."""
+"""Fixtures for the security tests, which attack a real server by container, image, backup or connection."""
 
 import shutil
 import tempfile
@@ -16,7 +15,7 @@ __all__ = ["cluster", "cluster_fingerprint", "fingerprint", "image", "pair", "se
 
 
 class Outside:
-    """A directory of the host that nobody may read or change from a container, an image or a stream."""
+    """A host directory that no container, image or migration stream may read or modify."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -36,7 +35,7 @@ def outside() -> Iterator[Outside]:
 
 
 class Guest:
-    """A container whose root is the attacker."""
+    """A container whose root user is the attacker."""
 
     def __init__(self, holder: Daemon, name: str) -> None:
         self.server = holder
@@ -51,14 +50,14 @@ class Guest:
         self.server.patch(self.url, {"devices": devices})
 
     def run(self, script: str) -> tuple[int, str]:
-        """The status of a script and all that it writes."""
+        """Run a shell script in the container and return its exit status and combined output."""
         done = self.server.lxc("exec", "-T", self.name, "--", "sh", "-c", f"exec 2>&1; {script}", check=False)
         return done.returncode, done.stdout.decode()
 
 
 @pytest.fixture
 def guest(server: Daemon, fingerprint: str) -> Iterator[Guest]:
-    """Unprivileged, and stopped at first."""
+    """A stopped, unprivileged container."""
     server.post("/1.0/containers", {"name": "evil", "source": {"type": "image", "fingerprint": fingerprint}})
     yield Guest(server, "evil")
     server.lxc("delete", "--force", "evil", check=False)
@@ -66,7 +65,7 @@ def guest(server: Daemon, fingerprint: str) -> Iterator[Guest]:
 
 @pytest.fixture
 def fuse() -> Iterator[None]:
-    """Everybody may use /dev/fuse, as on any Debian."""
+    """Make /dev/fuse accessible to all users, as it is on Debian."""
     device = Path("/dev/fuse")
     mode = device.stat().st_mode
     device.chmod(0o666)

@@ -1,4 +1,4 @@
-"""Other accounts of the host, and who works in the files of a container there, against the daemon."""
+"""Attacks on the daemon by non-root users of the host, and interference by host processes."""
 
 import os
 import resource
@@ -24,7 +24,7 @@ from tests.harness.daemons import LXD_NODE, Daemon, within
 
 @pytest.fixture
 def odd_mount(guest: Guest) -> Iterator[None]:
-    """One whose name is no text, where the daemon sees it: `fusermount` makes such for anybody."""
+    """A mount point whose name is not valid UTF-8. Any user can create one with `fusermount`."""
     with tempfile.TemporaryDirectory(prefix="lxdn-odd-", dir="/tmp") as folder:
         name = os.fsencode(folder) + b"/\xff"
         os.mkdir(name)  # noqa: PTH102 - pathlib takes no bytes
@@ -34,7 +34,7 @@ def odd_mount(guest: Guest) -> Iterator[None]:
         subprocess.run([*inside, "umount", name], check=True)
 
 
-def test_a_mount_with_an_odd_name_ends_no_daemon(guest: Guest, odd_mount: None) -> None:
+def test_non_utf8_mount_point_does_not_crash_daemon(guest: Guest, odd_mount: None) -> None:
     guest.power("start")
     guest.power("stop")
     guest.server.get("/1.0")
@@ -42,8 +42,8 @@ def test_a_mount_with_an_odd_name_ends_no_daemon(guest: Guest, odd_mount: None) 
     guest.server.start().wait_ready(8)
 
 
-def test_an_ephemeral_container_that_cannot_be_deleted_ends_no_daemon(server: Daemon, fingerprint: str) -> None:
-    """Somebody works in its files."""
+def test_failed_ephemeral_delete_does_not_crash_daemon(server: Daemon, fingerprint: str) -> None:
+    """A mount inside the container's rootfs makes the deletion fail."""
     source = {"type": "image", "fingerprint": fingerprint}
     server.post("/1.0/containers", {"name": "brief", "ephemeral": True, "source": source})
     server.put("/1.0/containers/brief/state", {"action": "start"})
@@ -59,26 +59,26 @@ def test_an_ephemeral_container_that_cannot_be_deleted_ends_no_daemon(server: Da
     server.lxc("delete", "brief")
 
 
-def test_a_backup_of_the_store_is_not_for_whoever_had_its_name_before(server: Daemon, tmp_path: Path) -> None:
-    """It has the cluster's key, and what signs logins."""
+def test_database_backup_does_not_reuse_existing_file(server: Daemon, tmp_path: Path) -> None:
+    """The backup contains the cluster key and the key that signs logins."""
     file = tmp_path / "documents"
     file.touch(mode=0o644)
     with file.open("rb") as theirs:
         server.command("cluster", "backup", str(file))
         assert file.stat().st_size and file.stat().st_mode & 0o777 == 0o600
         assert theirs.read() == b""
-    assert server.command("cluster", "backup", "/dev/stdout").stdout  # Into a pipe as before.
+    assert server.command("cluster", "backup", "/dev/stdout").stdout  # Writing to a pipe still works.
 
 
-def test_a_backup_of_the_store_leaves_the_devices_of_the_host(server: Daemon, tmp_path: Path) -> None:
-    """`lxd-node cluster backup /dev/stdout > FILE` removed a link that every program needs, and had the key there."""
+def test_database_backup_to_stdout_keeps_the_symlink(server: Daemon, tmp_path: Path) -> None:
+    """Regression: `lxd-node cluster backup /dev/stdout > FILE` replaced /dev/stdout with the backup."""
     link, file = tmp_path / "stdout", tmp_path / "documents"
     link.symlink_to("/proc/self/fd/1")
     command = f"exec {LXD_NODE} cluster backup {link} > {file}"
     subprocess.run(["sh", "-c", command], env=server.environment, check=True)
     assert link.is_symlink()
     server.command("cluster", "backup", str(link.with_name("other")))
-    assert file.read_bytes()[:4] == link.with_name("other").read_bytes()[:4]  # Nothing else is in it.
+    assert file.read_bytes()[:4] == link.with_name("other").read_bytes()[:4]  # No other output precedes the backup.
 
 
 _KNOCK = """\
@@ -94,8 +94,8 @@ while refused < 4000:
 """
 
 
-def test_nobody_fills_the_disk_by_the_socket_of_liblxc(guest: Guest) -> None:
-    """It notes each stranger who is refused there."""
+def test_liblxc_socket_cannot_be_used_to_fill_the_disk(guest: Guest) -> None:
+    """liblxc logs every rejected request on its command socket."""
     guest.power("start")
     log = guest.server.directory / "logs/evil/lxc.log"
     name = guest.server.directory / "containers/evil/command"
@@ -118,19 +118,19 @@ except OSError:
 """
 
 
-def test_nobody_kills_a_container_by_the_socket_of_liblxc(guest: Guest) -> None:
-    """It kept each connection that said nothing, and killed init when it had no descriptor for the next."""
+def test_liblxc_socket_flood_does_not_kill_container(guest: Guest) -> None:
+    """liblxc keeps idle connections open and kills init when it runs out of file descriptors."""
     guest.power("start")
     name = guest.server.directory / "containers/evil/command"
     monitor = parent(guest.server.get(f"{guest.url}/state")["pid"])
     assert monitor is not None
-    resource.prlimit(monitor, resource.RLIMIT_NOFILE, (200, 200))  # It may have a million.
+    resource.prlimit(monitor, resource.RLIMIT_NOFILE, (200, 200))  # The real limit can be a million.
     subprocess.run([*host_of(guest.server).enter, sys.executable, "-c", _CROWD, name], check=True)
     assert guest.run("echo alive") == (0, "alive\n")
 
 
-def test_nobody_keeps_a_container_from_ending(guest: Guest) -> None:
-    """By an open connection that he sends to liblxc, which waits for its end and reaps no init meanwhile."""
+def test_socket_passed_to_liblxc_does_not_block_stop(guest: Guest) -> None:
+    """A local user passes liblxc a socket whose close blocks, which would keep liblxc from reaping init."""
     guest.power("start")
     name = guest.server.directory / "containers/evil/command"
     monitor = parent(guest.server.get(f"{guest.url}/state")["pid"])
@@ -141,9 +141,12 @@ def test_nobody_keeps_a_container_from_ending(guest: Guest) -> None:
 
 
 @pytest.mark.parametrize("way", ["number", "size", "lease"])
-def test_the_account_of_dnsmasq_ends_no_daemon_by_its_pid_file(guest: Guest, way: str) -> None:
-    """The file belongs to that account, which is `nobody` on most hosts. Its owner can have others wait to open it.
-    It is opened for him here: he reaches only that of a dnsmasq which an earlier version has started."""
+def test_hostile_dnsmasq_pid_file_does_not_stall_daemon(guest: Guest, way: str) -> None:
+    """The PID file belongs to the dnsmasq user (usually `nobody`), who can block opens with a lease.
+
+    The test opens the file on that user's behalf: the user can only reach the PID file of a dnsmasq that an earlier
+    version started.
+    """
     note, server = guest.server.directory / "networks/lxdbr0/dnsmasq.pid", guest.server
     assert server.process is not None
     process = Path(f"/proc/{server.process.pid}")
@@ -167,8 +170,8 @@ def test_the_account_of_dnsmasq_ends_no_daemon_by_its_pid_file(guest: Guest, way
         server.lxc("network", "unset", "lxdbr0", "raw.dnsmasq")
 
 
-def test_the_account_of_dnsmasq_does_not_say_which_process_that_is(server: Daemon) -> None:
-    """It named one of its own whose memory was locked, and the daemon waited for that one's command line."""
+def test_dnsmasq_user_cannot_write_pid_file(server: Daemon) -> None:
+    """The user could name a process whose memory is locked, so that reading its command line blocks."""
     note = server.directory / "networks/lxdbr0/dnsmasq.pid"
     for path in (note, note.resolve()):
         assert subprocess.run(["test", "-w", path], user=note.stat().st_uid, extra_groups=[], check=False).returncode
@@ -187,8 +190,8 @@ os.read(0, 1)
 """
 
 
-def test_a_command_line_of_any_length_is_not_read_to_its_end() -> None:
-    """Any process can call terabytes of untouched memory its command line, also one with a former dnsmasq's number."""
+def test_process_command_line_read_is_bounded() -> None:
+    """Any process, even one that reuses a dnsmasq PID, can declare terabytes of memory as its command line."""
     argv = [sys.executable, "-c", _TALKATIVE, "65534"]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
         assert owner.stdout is not None and owner.stdout.readline() == b"0\n"
@@ -200,8 +203,8 @@ def _lists(user: int, folder: Path) -> bool:
     return not subprocess.run(["test", "-r", folder], user=user, group=user, extra_groups=[], check=False).returncode
 
 
-def test_no_account_lists_a_directory_of_the_daemon(guest: Guest) -> None:
-    """One did so into memory that was never there (`deaf.py`), and the daemon stood still at its next file there."""
+def test_local_users_cannot_list_state_directories(guest: Guest) -> None:
+    """Listing a directory into a buffer backed by hung FUSE would block the daemon's next write to it."""
     guest.power("start")
     top = guest.server.directory
     folders = [top, *(one for pattern in ("*", "*/*", "*/*/*") for one in top.glob(pattern) if one.is_dir())]
@@ -209,8 +212,8 @@ def test_no_account_lists_a_directory_of_the_daemon(guest: Guest) -> None:
     assert _lists((top / "networks/lxdbr0/dnsmasq.pid").stat().st_uid, top / "networks/lxdbr0/dnsmasq.hosts")
 
 
-def test_no_account_reads_a_file_of_a_network(server: Daemon) -> None:
-    """One did so with O_DIRECT into memory that was never there, and the daemon stood still when a container went."""
+def test_local_users_cannot_read_network_files(server: Daemon) -> None:
+    """An O_DIRECT read into a buffer backed by hung FUSE would block the daemon's next write to the file."""
     server.lxc("network", "set", "lxdbr0", "bridge.external_interfaces", "absent0")
     try:
         files = list((server.directory / "networks/lxdbr0").iterdir())
@@ -220,7 +223,7 @@ def test_no_account_reads_a_file_of_a_network(server: Daemon) -> None:
         server.lxc("network", "unset", "lxdbr0", "bridge.external_interfaces")
 
 
-def test_a_directory_that_the_daemon_shares_with_others_stays_open(tmp_path: Path) -> None:
+def test_shared_directories_keep_their_permissions(tmp_path: Path) -> None:
     (shared := tmp_path / "log").mkdir()
     shared.chmod(0o755)
     (tmp_path / "logs").symlink_to(shared)
@@ -229,7 +232,7 @@ def test_a_directory_that_the_daemon_shares_with_others_stays_open(tmp_path: Pat
     assert [one.stat().st_mode & 0o7777 for one in (tmp_path, shared)] == [0o1777, 0o755]
 
 
-def test_a_state_directory_behind_a_link_is_closed_too(tmp_path: Path) -> None:
+def test_symlinked_state_directory_is_restricted(tmp_path: Path) -> None:
     (moved := tmp_path / "moved").mkdir()
     moved.chmod(0o755)
     (tmp_path / "state").symlink_to(moved)
@@ -238,10 +241,8 @@ def test_a_state_directory_behind_a_link_is_closed_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("name", "owner", "mode"), [("apt", 0, 0o755), ("postgresql", 12345, 0o700), (".", 0, 0o775)])
-def test_no_daemon_starts_whose_logs_lie_among_those_of_others(
-    directory: Path, name: str, owner: int, mode: int
-) -> None:
-    """It removed theirs, also by the name in a backup, and an account could have it empty any file."""
+def test_daemon_rejects_shared_log_directory(directory: Path, name: str, owner: int, mode: int) -> None:
+    """The daemon could delete other programs' logs, and a local user could make it truncate any file."""
     daemon, shared = Daemon(directory / f"linked{mode}"), directory / f"log{mode}"
     for folder in (daemon.directory, shared, shared / "c1", shared / name):
         folder.mkdir(mode=0o700, exist_ok=True)
@@ -249,4 +250,4 @@ def test_no_daemon_starts_whose_logs_lie_among_those_of_others(
     check_own(daemon.directory / "logs")
     os.chown(shared / name, owner, 0)
     (shared / name).chmod(mode)
-    assert b"a directory of its own" in daemon.command("daemon", check=False).stderr
+    assert b"a dedicated directory" in daemon.command("daemon", check=False).stderr

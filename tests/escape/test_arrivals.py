@@ -1,4 +1,4 @@
-"""Another server sends a container with processes, as which it could run as root of the host."""
+"""A migration source sends a CRIU checkpoint, which could run code as host root if it were restored."""
 
 import msgspec
 import pytest
@@ -11,8 +11,8 @@ __all__ = ["counter", "pair"]
 pytestmark = [pytest.mark.slow, pytest.mark.lab, can]
 
 
-def test_processes_for_which_nobody_has_asked_do_not_come(pair: tuple[Daemon, Daemon], counter: Counter) -> None:
-    """The client wanted none (`--stateless`), and hands on the secrets that the other server gave it."""
+def test_unrequested_checkpoint_is_rejected(pair: tuple[Daemon, Daemon], counter: Counter) -> None:
+    """The client requests a stateless move but forwards the secrets of a live migration from the source."""
     one, other = pair
     sent = one.request("POST", counter.url, {"name": "c", "migration": True, "live": True})
     offered = msgspec.json.decode(sent[2])
@@ -24,7 +24,7 @@ def test_processes_for_which_nobody_has_asked_do_not_come(pair: tuple[Daemon, Da
         "certificate": (one.directory / "server.crt").read_text(),
         "live": False,
     }
-    with pytest.raises(ApiError, match="for which nobody has asked"):
+    with pytest.raises(ApiError, match="live migration, which was not requested"):
         other.post("/1.0/containers", {"name": "c", "architecture": "x86_64", "source": source})
     assert other.get("/1.0/containers") == []
     counter.goes_on_from(counter.count())

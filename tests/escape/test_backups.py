@@ -1,4 +1,4 @@
-"""Whoever gives a backup writes the configuration of the container that it becomes."""
+"""Importing untrusted backups, whose author controls the configuration of the new container."""
 
 import gzip
 import io
@@ -31,7 +31,7 @@ _NEW_SYSCALL_KEYS = ({"deny_default": "false"}, {"allow": "ioctl\nread"}, {"deny
 
 @pytest.fixture
 def files(server: Daemon, fingerprint: str) -> bytes:
-    """A backup of a container without anything odd."""
+    """A backup of an ordinary container."""
     server.post(URL, {"name": "model", "source": {"type": "image", "fingerprint": fingerprint}})
     server.post(f"{URL}/model/backups", {"name": "b"})
     content = server.request("GET", f"{URL}/model/backups/b/export")[2]
@@ -40,8 +40,10 @@ def files(server: Daemon, fingerprint: str) -> bytes:
 
 
 def forged(content: bytes, name: str, container: dict[str, Any], *snapshots: dict[str, Any]) -> bytes:
-    """The backup with another description; each snapshot has the files of the container, and there is a state of
-    processes for each."""
+    """Return the backup with forged metadata.
+
+    Each snapshot gets a copy of the container's files. The container and each snapshot get a CRIU checkpoint.
+    """
     texts = {
         "index.yaml": {"name": name, "pool": "default", "snapshots": [one["name"] for one in snapshots]},
         "container/backup.yaml": {
@@ -68,19 +70,19 @@ def forged(content: bytes, name: str, container: dict[str, Any], *snapshots: dic
 
 
 def rights(outside: Outside) -> Iterator[tuple[dict[str, Any], str]]:
-    """Configurations that reach the host, and how a refusal names it."""
+    """Yield configurations that grant host privileges, each with the expected error pattern."""
     hook = f"lxc.hook.pre-start = /usr/bin/touch {outside.path}/evil"
     yield {"config": {"raw.lxc": hook}}, "raw.lxc"
     yield {"config": {"security.privileged": "true"}}, "security.privileged"
     yield {"config": {"nvidia.runtime": "true", "environment.BASH_ENV": "evil"}}, "nvidia.runtime"
-    yield {"config": {"security.devlxd.images": "true"}}, "security.devlxd.images"  # Cached ones may be private.
+    yield {"config": {"security.devlxd.images": "true"}}, "security.devlxd.images"  # Cached images may be private.
     yield {"config": {"boot.autostart": "true", "boot.autostart.delay": "999999999"}}, "boot.autostart.delay"
-    for name in ("rtprio", "rtprio ", "14"):  # LXC takes them all for the same.
+    for name in ("rtprio", "rtprio ", "14"):  # LXC treats these names as the same limit.
         yield {"config": {f"limits.kernel.{name}": "99"}}, f"limits.kernel.{name}"
     yield {"config": {"limits.processes": "4194304"}}, "limits.processes"
     all_ids = {"security.idmap.isolated": "true", "security.idmap.size": "9000000"}
-    yield {"config": all_ids}, "security.idmap.size"  # None would be left for other isolated containers.
-    for policy in ({"blacklist_default": "false"}, {"whitelist": "ioctl\nread"}, *_NEW_SYSCALL_KEYS):  # test_limits.py
+    yield {"config": all_ids}, "security.idmap.size"  # Would leave no IDs for other isolated containers.
+    for policy in ({"blacklist_default": "false"}, {"whitelist": "ioctl\nread"}, *_NEW_SYSCALL_KEYS):
         [(key, value)] = policy.items()
         yield {"config": {f"security.syscalls.{key}": value}}, f"security.syscalls.{key}"
     yield {"config": {"snapshots.schedule": "@daily, * * * * *"}}, "snapshots.schedule"
@@ -93,12 +95,12 @@ def rights(outside: Outside) -> Iterator[tuple[dict[str, Any], str]]:
     yield {"profiles": ["default", "strong"]}, "security.privileged of profile strong"
 
 
-def test_rights_on_the_host_are_named_and_refused(server: Daemon, files: bytes, outside: Outside) -> None:
+def test_import_rejects_and_names_host_privileges(server: Daemon, files: bytes, outside: Outside) -> None:
     server.post("/1.0/profiles", {"name": "strong", "config": {"security.privileged": "true"}})
     for container, words in rights(outside):
         for content in (
             forged(files, "evil", container),
-            forged(files, "evil", {}, {"name": "before", **container}),  # To be restored some day.
+            forged(files, "evil", {}, {"name": "before", **container}),  # The snapshot could be restored later.
         ):
             with pytest.raises(ApiError, match=words):
                 server.ask("POST", URL, content, HEADERS)
@@ -110,10 +112,8 @@ def test_rights_on_the_host_are_named_and_refused(server: Daemon, files: bytes, 
     "hook",
     [{"nvidia.runtime": "true"}, {"raw.lxc": "lxc.hook.mount = /bin/true"}, {"raw.lxc": "lxc.include = /dev/null"}],
 )
-def test_a_backup_gives_the_hooks_of_the_default_profile_no_environment(
-    server: Daemon, files: bytes, hook: dict[str, str]
-) -> None:
-    """They run among the files of the host, and bash runs what this variable says."""
+def test_import_cannot_set_environment_for_profile_hooks(server: Daemon, files: bytes, hook: dict[str, str]) -> None:
+    """Hooks run in the host's file system, and bash executes the contents of BASH_ENV."""
     usual = server.get("/1.0/profiles/default")
     evil = {"profiles": ["default"], "config": {"environment.BASH_ENV": "$(id)"}}
     server.patch("/1.0/profiles/default", {"config": hook})
@@ -127,7 +127,7 @@ def test_a_backup_gives_the_hooks_of_the_default_profile_no_environment(
         server.put("/1.0/profiles/default", usual)
 
 
-def test_a_backup_chooses_no_subnet_of_maas_by_volatile_keys(server: Daemon, files: bytes) -> None:
+def test_import_cannot_select_maas_subnet_by_volatile_keys(server: Daemon, files: bytes) -> None:
     assert server.host is not None
     usual = server.get("/1.0/profiles/default")
     nic = usual["devices"]["eth0"] | {"maas.subnet.ipv4": "containers"}
@@ -146,8 +146,8 @@ def test_a_backup_chooses_no_subnet_of_maas_by_volatile_keys(server: Daemon, fil
             server.put("/1.0/profiles/default", usual)
 
 
-def test_the_state_of_processes_is_left_out(server: Daemon, files: bytes) -> None:
-    """CRIU restores them with the user and the namespaces that it says: root of the host, if its author likes."""
+def test_import_discards_checkpoints(server: Daemon, files: bytes) -> None:
+    """CRIU restores the user and namespaces that a checkpoint names, which could be host root."""
     content = forged(files, "giver", {"stateful": True}, {"name": "s1", "stateful": True})
     server.ask("POST", URL, content, HEADERS)
     try:
@@ -160,35 +160,35 @@ def test_the_state_of_processes_is_left_out(server: Daemon, files: bytes) -> Non
 
 
 @pytest.mark.parametrize("way", ["request", "setting"])
-def test_who_trusts_the_giver_says_so(server: Daemon, files: bytes, outside: Outside, way: str) -> None:
+def test_trusted_import_allows_host_privileges(server: Daemon, files: bytes, outside: Outside, way: str) -> None:
     container, _words = next(rights(outside))
     content = forged(files, "trusted", container)
     if way == "setting":
         server.patch("/1.0", {"config": {"backups.trusted": "true"}})
     server.ask("POST", f"{URL}?trusted=true" if way == "request" else URL, content, HEADERS)
     server.put(f"{URL}/trusted/state", {"action": "start"})
-    assert (outside.path / "evil").exists()  # It is as bad as it looks.
+    assert (outside.path / "evil").exists()  # The hook did run as host root.
     server.lxc("delete", "--force", "trusted")
     server.patch("/1.0", {"config": {"backups.trusted": ""}})
 
 
 @pytest.mark.parametrize("name", ["wg0", "evil0 "])
-def test_a_backup_names_no_interface_of_the_host(server: Daemon, files: bytes, name: str) -> None:
-    """A firewall may trust the first. With the second, root inside became the router of the host."""
+def test_import_rejects_nic_host_name(server: Daemon, files: bytes, name: str) -> None:
+    """A firewall may trust the name `wg0`. A trailing space could let the container become the host's router."""
     nic = {"type": "nic", "nictype": "p2p", "host_name": name}
     with pytest.raises(ApiError, match=rf"device eth0 \(nic {name}\)"):
         server.ask("POST", URL, forged(files, "router", {"devices": {"eth0": nic}}), HEADERS)
 
 
 @pytest.mark.parametrize("nic", [{"nictype": "bridged", "parent": "br-admin"}, {"network": "br-admin"}])
-def test_a_backup_chooses_no_bridge_of_the_host(server: Daemon, files: bytes, nic: dict[str, str]) -> None:
+def test_import_rejects_arbitrary_host_bridge(server: Daemon, files: bytes, nic: dict[str, str]) -> None:
     with pytest.raises(ApiError, match=r"device eth0 \(nic br-admin\)"):
         server.ask("POST", URL, forged(files, "guest", {"devices": {"eth0": {"type": "nic", **nic}}}), HEADERS)
 
 
 @pytest.mark.parametrize("nictype", ["bridged", "macvlan"])
-def test_a_backup_chooses_no_vlan_of_the_host(server: Daemon, files: bytes, nictype: str) -> None:
-    """A port of Open vSwitch without a VLAN is in all of them."""
+def test_import_rejects_arbitrary_vlan(server: Daemon, files: bytes, nictype: str) -> None:
+    """An Open vSwitch port without a VLAN tag is in all VLANs."""
     usual = server.get("/1.0/profiles/default")
     nic = {"type": "nic", "nictype": "bridged", "parent": "br-trunk"}
     server.patch("/1.0/profiles/default", {"devices": {"eth1": nic | {"nictype": nictype, "vlan": "100"}}})
@@ -203,24 +203,22 @@ def test_a_backup_chooses_no_vlan_of_the_host(server: Daemon, files: bytes, nict
         server.put("/1.0/profiles/default", usual)
 
 
-def test_nobody_gives_a_host_name_that_lxc_would_trim(server: Daemon) -> None:
+def test_nic_host_name_with_trailing_space_is_rejected(server: Daemon) -> None:
     nic = {"type": "nic", "nictype": "p2p", "host_name": "evil0 "}
     with pytest.raises(ApiError, match="Interface name contains invalid characters"):
         server.post(URL, {"name": "trimmed", "source": {"type": "none"}, "devices": {"eth0": nic}})
 
 
-def test_a_backup_brings_no_crowd_of_nics(server: Daemon, files: bytes) -> None:
-    """These would take all ports of the bridge. Some thousands more held up the daemon while it named them."""
+def test_import_rejects_too_many_nics(server: Daemon, files: bytes) -> None:
+    """These NICs would use up the bridge's ports, and naming thousands more would stall the daemon."""
     nics = {f"n{number}": {"type": "nic", "network": "lxdbr0"} for number in range(1023)}
     with pytest.raises(ApiError, match="1023 devices"):
         server.ask("POST", URL, forged(files, "crowd", {"devices": nics}), HEADERS)
 
 
 @pytest.mark.parametrize("end", ["\n", "\r"])
-def test_a_value_is_no_line_of_the_configuration_of_lxc(
-    server: Daemon, files: bytes, outside: Outside, end: str
-) -> None:
-    """LXC runs its hooks as root of the host."""
+def test_config_value_cannot_inject_lxc_config_line(server: Daemon, files: bytes, outside: Outside, end: str) -> None:
+    """LXC runs hooks as host root."""
     hook = f"{end}lxc.hook.pre-start = /usr/bin/touch {outside.path}/evil{end}#"
     config = {"environment.A": f"b{hook}", "volatile.eth0.name": f"eth0{hook}"}
     devices = {"eth0": {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}}
@@ -232,8 +230,8 @@ def test_a_value_is_no_line_of_the_configuration_of_lxc(
     assert outside.is_untouched()
 
 
-async def test_a_small_backup_of_much_leaves_the_host_room(tmp_path: Path) -> None:
-    """What it is in full lies on the host for a while, where the documents are as well."""
+async def test_decompression_bomb_does_not_fill_host_disk(tmp_path: Path) -> None:
+    """The decompressed backup is stored temporarily on the file system that also holds the database."""
     run("mount", "-t", "tmpfs", "-o", "size=10M", "none", str(tmp_path))
     try:
         (tmp_path / "backup").write_bytes(gzip.compress(bytes(20 << 20)))
@@ -241,12 +239,11 @@ async def test_a_small_backup_of_much_leaves_the_host_room(tmp_path: Path) -> No
             await archive.inflate(tmp_path / "backup", tmp_path / "plain")
         assert os.statvfs(tmp_path).f_bavail > 0
     finally:
-        run("umount", "--lazy", str(tmp_path))  # The first process of the jail may have its output open still.
+        run("umount", "--lazy", str(tmp_path))  # The sandbox's first process may still have the output open.
 
 
-def test_a_static_address_says_nothing_else(server: Daemon, files: bytes) -> None:
-    """The server for addresses and names reads it from a file with a line for each container: another line would give
-    its root the name of somebody else's."""
+def test_static_address_cannot_inject_dnsmasq_entry(server: Daemon, files: bytes) -> None:
+    """An extra line in the dnsmasq hosts file would let the container take over another container's name."""
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0", "name": "eth0"}
     more = "\n02:00:00:00:00:01,10.95.0.66,somebody"
     for address in ({"ipv4.address": f"10.95.0.77{more}"}, {"ipv6.address": f"fd42::5%zone{more}"}):
@@ -254,8 +251,8 @@ def test_a_static_address_says_nothing_else(server: Daemon, files: bytes) -> Non
             server.ask("POST", URL, forged(files, "namesake", {"devices": {"eth0": nic | address}}), HEADERS)
 
 
-def test_a_hardware_address_that_is_none_is_drawn_anew(server: Daemon, files: bytes) -> None:
-    """In the same file: nobody else in the network would get an address."""
+def test_import_regenerates_invalid_mac_address(server: Daemon, files: bytes) -> None:
+    """A wildcard MAC address in the dnsmasq hosts file would deny addresses to the whole network."""
     config = {"volatile.eth0.hwaddr": "*:*:*:*:*:*,ignore"}
     server.ask("POST", URL, forged(files, "greedy", {"config": config}), HEADERS)
     assert server.get(f"{URL}/greedy")["config"]["volatile.eth0.hwaddr"].startswith("00:16:3e:")
@@ -267,8 +264,8 @@ def test_a_hardware_address_that_is_none_is_drawn_anew(server: Daemon, files: by
     ["garbage", msgspec.json.encode([Entry(True, True, 7, 7, 1)] * 5000).decode(), '[{"more":' + "[" * 5000],
     ids=["garbage", "long", "deep"],
 )
-def test_an_id_map_that_no_kernel_takes_changes_no_owners(server: Daemon, files: bytes, ids: str) -> None:
-    """With many files it took hours, and a daemon that starts waits for the end of that."""
+def test_invalid_idmap_is_rejected_before_shifting(server: Daemon, files: bytes, ids: str) -> None:
+    """Shifting many files with a huge ID map can take hours, and daemon startup waits for it."""
     server.ask("POST", URL, forged(files, "slow", {"config": {"volatile.last_state.idmap": ids}}), HEADERS)
     with pytest.raises(ApiError, match="id map"):
         server.put(f"{URL}/slow/state", {"action": "start"})
@@ -276,8 +273,8 @@ def test_an_id_map_that_no_kernel_takes_changes_no_owners(server: Daemon, files:
 
 
 @pytest.mark.parametrize("time", ["9999-12-31T23:59:59-12:00", "0001-01-01T00:00:00+12:00"])
-def test_a_time_that_no_calendar_has_hides_no_containers(server: Daemon, files: bytes, time: str) -> None:
-    """Nobody could list them any more, nor delete this one with `lxc`."""
+def test_out_of_range_timestamp_does_not_break_listing(server: Daemon, files: bytes, time: str) -> None:
+    """Regression: containers could no longer be listed, and `lxc` could not delete this one."""
     times = {"created_at": time, "last_used_at": time}
     server.ask("POST", URL, forged(files, "timeless", times, {"name": "s1", "expires_at": time, **times}), HEADERS)
     try:
@@ -288,34 +285,32 @@ def test_a_time_that_no_calendar_has_hides_no_containers(server: Daemon, files: 
         server.delete(f"{URL}/timeless")
 
 
-def test_a_snapshot_of_no_known_architecture_makes_no_container_that_nobody_can_remove(
-    server: Daemon, files: bytes
-) -> None:
+def test_container_is_deletable_after_restoring_unknown_architecture(server: Daemon, files: bytes) -> None:
     server.ask("POST", URL, forged(files, "strange", {}, {"name": "s1", "architecture": "pdp11"}), HEADERS)
     server.put(f"{URL}/strange", {"restore": "s1"})
     server.lxc("delete", "strange")
 
 
-def test_a_snapshot_without_a_name_does_not_hold_the_others(server: Daemon, files: bytes) -> None:
-    """Its files would lie where those of all snapshots of the container do."""
+def test_import_rejects_empty_snapshot_name(server: Daemon, files: bytes) -> None:
+    """An unnamed snapshot would be stored in the parent directory of all the container's snapshots."""
     with pytest.raises(ApiError, match="Snapshot name must not be empty"):
         server.ask("POST", URL, forged(files, "nameless", {}, {"name": ""}, {"name": "s1"}), HEADERS)
     assert server.request("GET", f"{URL}/nameless")[0] == 404
 
 
 @pytest.mark.parametrize(
-    ("names", "words"), [(["s1", "s1"], "snapshots twice"), ([f"s{number}" for number in range(5001)], "at most 5000")]
+    ("names", "words"), [(["s1", "s1"], "snapshot twice"), ([f"s{number}" for number in range(5001)], "at most 5000")]
 )
-def test_a_list_of_snapshots_holds_up_no_daemon(server: Daemon, names: list[str], words: str) -> None:
-    """The daemon answered nobody while it looked at all keys of a snapshot, once for each time that it was named."""
+def test_import_rejects_duplicate_or_too_many_snapshots(server: Daemon, names: list[str], words: str) -> None:
+    """Validating a snapshot's keys once per mention in the index would stall the daemon."""
     described = {"container": {"name": "echo"}, "snapshots": [{"name": name} for name in names]}
     index = json.dumps({"name": "echo", "snapshots": names, "config": described}).encode()
     with pytest.raises(ApiError, match=words):
         server.ask("POST", URL, tarball([member("backup/index.yaml", content=index)]), HEADERS)
 
 
-def test_a_backslash_in_the_name_of_a_snapshot_leads_nowhere(server: Daemon, fingerprint: str) -> None:
-    """Another server chooses such names. tar took this one for `../container`, and others for `../usr/lib`."""
+def test_backslash_in_snapshot_name_is_not_a_tar_escape(server: Daemon, fingerprint: str) -> None:
+    """A remote server can choose such a name, which tar would unescape to `../container`."""
     name = r"..\057container"
     server.post(URL, {"name": "slanted", "source": {"type": "image", "fingerprint": fingerprint}})
     server.post(f"{URL}/slanted/snapshots", {"name": name})

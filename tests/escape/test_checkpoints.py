@@ -1,4 +1,4 @@
-"""Root in a container whose processes are stored, and go on later: what they get back is no more than they had."""
+"""Container root must not gain access to anything through a CRIU checkpoint and restore."""
 
 import os
 import shutil
@@ -31,22 +31,22 @@ def runs(guest: Guest) -> Counter:
 
 @pytest.fixture
 def volume(server: Daemon) -> Iterator[dict[str, str]]:
-    """A volume that containers share."""
+    """A disk device for a custom volume that containers can share."""
     server.post("/1.0/storage-pools/default/volumes/custom", {"name": "v"})
     yield {"type": "disk", "pool": "default", "source": "v", "path": "/v"}
     server.delete("/1.0/storage-pools/default/volumes/custom/v")
 
 
 def rest(counter: Counter) -> None:
-    """Its processes are stored, and go on."""
+    """Checkpoint the container and restore it."""
     counter.change("stop", stateful=True)
     counter.change("start", stateful=True)
 
 
-def test_a_link_in_a_shared_disk_leads_to_nothing_of_the_host(
+def test_restore_does_not_follow_symlink_in_shared_volume(
     volume: dict[str, str], guest: Guest, runs: Counter, outside: Outside
 ) -> None:
-    """The kernel's way to a mount is stored as a path, on which another user of the disk puts a link meanwhile."""
+    """CRIU stores a bind mount's source as a path, which another user of the volume replaces with a symlink."""
     guest.plug(v=volume)
     assert guest.run("mkdir /v/part /b && mount --bind /v/part /b")[0] == 0
     try:
@@ -63,8 +63,8 @@ def test_a_link_in_a_shared_disk_leads_to_nothing_of_the_host(
         guest.server.put(guest.url, {"devices": {}, "profiles": ["default"]})
 
 
-def test_a_link_in_its_own_files_leads_to_nothing_of_the_host(guest: Guest, runs: Counter, outside: Outside) -> None:
-    """Put there by an accomplice in another container, whom one of the processes has handed its root directory."""
+def test_restore_does_not_follow_symlink_in_rootfs(guest: Guest, runs: Counter, outside: Outside) -> None:
+    """An accomplice in another container plants the symlink through a descriptor of the root directory."""
     assert guest.run("mkdir /part /b && mount --bind /part /b")[0] == 0
     handed = os.open(f"/proc/{guest.server.get(f'{guest.url}/state')['pid']}/root", os.O_RDONLY)
     accomplice = os.fstat(handed).st_uid
@@ -76,7 +76,7 @@ def test_a_link_in_its_own_files_leads_to_nothing_of_the_host(guest: Guest, runs
     try:
         runs.change("stop", stateful=True)
         change(f"rmdir part; ln -s {outside.path} part")
-        with pytest.raises(ApiError, match="/b in the container would show"):
+        with pytest.raises(ApiError, match="would expose the host's .*/b in the container"):
             runs.change("start", stateful=True)
         change("rm part; mkdir part")
     finally:
@@ -85,16 +85,14 @@ def test_a_link_in_its_own_files_leads_to_nothing_of_the_host(guest: Guest, runs
 
 
 def hold(guest: Guest, path: str, outside: Outside) -> None:
-    """A process has a file or directory open that is removed, with the directory around it. A link takes its place."""
+    """Keep `path` open in the container, delete its parent directory and replace that with a symlink."""
     top = path.rpartition("/")[0]
     script = f"exec 3< {path}; rm -r {top}; ln -s {outside.path} {top}; exec sleep 1000"
     assert guest.run(f"setsid sh -c '{script}' < /dev/null > /dev/null 2>&1 & until test -L {top}; do :; done")[0] == 0
 
 
-def test_a_directory_that_was_removed_takes_no_file_of_the_host_along(
-    guest: Guest, runs: Counter, outside: Outside
-) -> None:
-    """CRIU makes it again. Where it cannot, it removed what it found, as the host's root."""
+def test_restoring_deleted_directory_removes_no_host_file(guest: Guest, runs: Counter, outside: Outside) -> None:
+    """CRIU recreates the directory. If that fails, it removes whatever is at the path, as host root."""
     assert guest.run("mkdir -p /d/secret")[0] == 0
     hold(guest, "/d/secret", outside)
     with suppress(ApiError):
@@ -102,10 +100,8 @@ def test_a_directory_that_was_removed_takes_no_file_of_the_host_along(
     assert outside.is_untouched()
 
 
-def test_a_directory_that_was_removed_takes_nothing_along_that_root_inside_may_not_remove(
-    guest: Guest, runs: Counter, outside: Outside
-) -> None:
-    """Such as the host's records of its crashes, which are mounted into each container."""
+def test_restoring_deleted_directory_removes_no_protected_file(guest: Guest, runs: Counter, outside: Outside) -> None:
+    """An example is the host's crash records, which are mounted into every container."""
     guest.plug(shared={"type": "disk", "source": str(outside.path), "path": "/mnt"})
     script = "exec 3< /d/secret; rmdir /d/secret; mount --bind /mnt /d; exec sleep 1000"
     begun = f"mkdir -p /d/secret; setsid sh -c '{script}' < /dev/null > /dev/null 2>&1 &"
@@ -115,10 +111,10 @@ def test_a_directory_that_was_removed_takes_nothing_along_that_root_inside_may_n
     assert outside.is_untouched()
 
 
-def test_a_removed_file_with_a_long_path_takes_nothing_along_either(
+def test_restoring_deleted_file_with_long_path_removes_no_host_file(
     guest: Guest, runs: Counter, outside: Outside
 ) -> None:
-    """CRIU marks the names of those, and cut the mark off, with the end of the name."""
+    """CRIU adds a suffix to such names. Truncating the path drops the suffix and the end of the name."""
     guest.plug(shared={"type": "disk", "source": str(outside.path), "path": "/mnt"})
     kept = outside.path / ("s" * 200)
     kept.touch()
@@ -134,13 +130,11 @@ def test_a_removed_file_with_a_long_path_takes_nothing_along_either(
 
 
 _KEPT = 4056
-"""Bytes of a path that have a place behind the one where CRIU mounts the container."""
+"""Number of path bytes that fit after the directory where CRIU mounts the container."""
 
 
-def test_a_file_that_was_removed_comes_back_in_no_directory_of_the_host(
-    guest: Guest, runs: Counter, outside: Outside
-) -> None:
-    """It did for a moment, and for ever when the start was given up then."""
+def test_deleted_file_is_not_recreated_in_host_directory(guest: Guest, runs: Counter, outside: Outside) -> None:
+    """Regression: the file appeared there briefly, and stayed if the restore was aborted."""
     outside.path.chmod(0o777)
     before = outside.path.stat().st_mtime_ns
     assert guest.run("mkdir /d && touch /d/file")[0] == 0
@@ -150,7 +144,7 @@ def test_a_file_that_was_removed_comes_back_in_no_directory_of_the_host(
     assert outside.path.stat().st_mtime_ns == before
 
 
-def test_what_was_given_read_only_stays_so(guest: Guest, runs: Counter, outside: Outside) -> None:
+def test_read_only_disk_stays_read_only_after_restore(guest: Guest, runs: Counter, outside: Outside) -> None:
     outside.path.chmod(0o777)
     guest.plug(shared={"type": "disk", "source": str(outside.path), "path": "/mnt", "readonly": "true"})
     assert guest.run("mkdir /again && mount --bind /mnt /again")[0] == 0
@@ -161,9 +155,8 @@ def test_what_was_given_read_only_stays_so(guest: Guest, runs: Counter, outside:
     assert outside.is_untouched()
 
 
-def test_a_node_that_was_not_given_is_no_device(guest: Guest, runs: Counter) -> None:
-    """Such as one of the host's disk; here it is harmless. The container has control groups of its own, for which the
-    kernel changes no rules as a whole."""
+def test_device_node_stays_denied_after_restore(guest: Guest, runs: Counter) -> None:
+    """A harmless device stands in for a host disk. Child cgroups keep the kernel from resetting the rules."""
     own = "mkdir /g && mount -t cgroup -o devices none /g && mkdir /g/own && umount /g"
     assert detect().version("devices") != 1 or guest.run(own)[0] == 0
     bring(guest, "node", LOOPS)
@@ -172,10 +165,8 @@ def test_a_node_that_was_not_given_is_no_device(guest: Guest, runs: Counter) -> 
     assert "Operation not permitted" in guest.run(": < /node")[1]
 
 
-def test_processes_that_were_stored_without_nodev_come_back_with_it(
-    volume: dict[str, str], guest: Guest, runs: Counter
-) -> None:
-    """As those of LXD are: the kernel refused CRIU their flags."""
+def test_checkpoint_without_nodev_is_restored_with_nodev(volume: dict[str, str], guest: Guest, runs: Counter) -> None:
+    """LXD's checkpoints lack the flag, and the kernel would reject the mount flags that CRIU requests."""
     guest.plug(v=volume)
     assert guest.run("mkdir /again && mount --bind /bin /again") == (0, "")
     runs.change("stop", stateful=True)
@@ -189,10 +180,10 @@ def _without_nodev(fields: Mapping[int, Any]) -> bytes:
     return b"\x28" + flags if fields[7] in (b"/", b"/v", b"/again") else b""
 
 
-def test_a_container_that_was_isolated_meanwhile_has_no_processes_with_the_ids_of_others(runs: Counter) -> None:
+def test_restore_is_rejected_after_idmap_change(runs: Counter) -> None:
     runs.change("stop", stateful=True)
     runs.api.patch(runs.url, {"config": {"security.idmap.isolated": "true"}})
-    with pytest.raises(ApiError, match="The processes were stored with other user ids"):
+    with pytest.raises(ApiError, match="The checkpoint was taken with a different ID map"):
         runs.change("start", stateful=True)
     runs.api.patch(runs.url, {"config": {"security.idmap.isolated": "false"}})
     reached = runs.count()
@@ -200,7 +191,7 @@ def test_a_container_that_was_isolated_meanwhile_has_no_processes_with_the_ids_o
     runs.goes_on_from(reached)
 
 
-def test_a_volume_is_its_own_still(volume: dict[str, str], guest: Guest, runs: Counter) -> None:
+def test_volume_ownership_is_preserved_after_restore(volume: dict[str, str], guest: Guest, runs: Counter) -> None:
     guest.plug(v=volume)
     assert guest.run("touch /v/file && mkdir /own && mount --bind /root /own")[0] == 0
     rest(runs)
@@ -211,8 +202,8 @@ def test_a_volume_is_its_own_still(volume: dict[str, str], guest: Guest, runs: C
         guest.server.put(guest.url, {"devices": {}, "profiles": ["default"]})
 
 
-def test_a_container_gets_no_control_groups_beside_its_own(guest: Guest) -> None:
-    """CRIU made some with names from its own memory, for an init that sees its groups from further below."""
+def test_checkpoint_is_rejected_for_nested_cgroup_namespace(guest: Guest) -> None:
+    """For an init in a nested cgroup namespace, CRIU would create stray cgroups with garbage names."""
     libraries = Path("/usr/lib", sysconfig.get_config_var("MULTIARCH"))
     (loader,) = libraries.glob("ld-linux*.so.[0-9]")
     for file in ("/usr/bin/unshare", loader, libraries / "libc.so.6"):
@@ -225,15 +216,13 @@ def test_a_container_gets_no_control_groups_beside_its_own(guest: Guest) -> None
     assert guest.run("sed -i '1i #!/bin/sh' /sbin/init; chmod 755 /sbin/init; rm /root/count")[0] == 0
     runs.change("restart", force=True)
     within(30, "it counts", lambda: runs.count() > 3)
-    with pytest.raises(ApiError, match="left its control groups"):
+    with pytest.raises(ApiError, match="entered a nested cgroup namespace"):
         rest(runs)
     runs.goes_on_from(runs.count())
 
 
-def test_processes_that_do_not_come_back_hold_up_no_other_container(
-    guest: Guest, runs: Counter, fingerprint: str
-) -> None:
-    """When the daemon starts: a file that they had open has become a pipe."""
+def test_hung_restore_does_not_block_autostart(guest: Guest, runs: Counter, fingerprint: str) -> None:
+    """The restore hangs at daemon startup because an open file has been replaced with a FIFO."""
     server, first = guest.server, {"boot.autostart": "true", "boot.autostart.priority": "9"}
     server.patch(guest.url, {"config": first})
     source = {"type": "image", "fingerprint": fingerprint}
@@ -250,13 +239,13 @@ def test_processes_that_do_not_come_back_hold_up_no_other_container(
         assert runs.shown() == ("Stopped", True)
         server.wait_ready()
         file.unlink()
-        runs.change("start")  # Nothing of them is left that would be in its way.
+        runs.change("start")  # The aborted restore has left nothing that blocks a start.
     finally:
         server.lxc("delete", "--force", "next", check=False)
 
 
-def test_processes_that_come_back_for_nobody_are_in_no_ones_way(guest: Guest, runs: Counter) -> None:
-    """The daemon is killed while they wait for such a pipe."""
+def test_orphaned_restore_does_not_block_next_start(guest: Guest, runs: Counter) -> None:
+    """The daemon is killed while the restore is blocked on a FIFO."""
     runs.change("stop", stateful=True)
     file = guest.rootfs / "root/all"
     file.unlink()
@@ -270,8 +259,8 @@ def test_processes_that_come_back_for_nobody_are_in_no_ones_way(guest: Guest, ru
     runs.change("start")
 
 
-def test_colons_in_a_mount_point_give_no_mount_a_name(guest: Guest, runs: Counter) -> None:
-    """CRIU took the end of one path for the name of the other mount, and so its source for a path of the host."""
+def test_colons_in_mount_point_cannot_forge_external_mount(guest: Guest, runs: Counter) -> None:
+    """CRIU could parse the end of one path as the other mount's name and treat its source as a host path."""
     word = "CRIU:AUTOGENERATED"
     naming, named = f"/dev/fuse/a:b]:{word}", f"/dev/fuse/a]:b]:{word}:dev/fuse/a:b"
     made = f"mkdir -p {naming} {named} && mount -t tmpfs none {naming} && mount -t tmpfs /dev/null {named}"
@@ -280,8 +269,8 @@ def test_colons_in_a_mount_point_give_no_mount_a_name(guest: Guest, runs: Counte
     assert guest.run(f"cat {named}/file") == (0, "own\n")
 
 
-def test_a_device_that_was_taken_while_the_processes_rested_is_closed(guest: Guest, runs: Counter) -> None:
-    """CRIU has written down the rules of then. Root inside has another node with the numbers."""
+def test_device_removed_after_checkpoint_is_denied(guest: Guest, runs: Counter) -> None:
+    """The checkpoint has the old device rules, and the container has another node with the same numbers."""
     bring(guest, "node", LOOPS)
     guest.plug(loops={"type": "unix-char", "source": "/dev/loop-control", "path": "/dev/loops"})
     assert guest.run("umount /dev/loops") == (0, "")

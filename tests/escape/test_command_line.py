@@ -1,4 +1,4 @@
-"""Accounts of the host and joining servers against the `lxd-node` command: what it opens, prints and logs."""
+"""Attacks by local users and joining servers on what the `lxd-node` command opens, prints and logs."""
 
 import json
 import os
@@ -16,21 +16,19 @@ _ACCOUNT = 12345
 
 
 @pytest.mark.parametrize("name", ["pipe", "link"])
-def test_a_backup_of_the_store_goes_into_nothing_that_an_account_has_laid_there(
-    server: Daemon, tmp_path: Path, name: str
-) -> None:
-    """With what signs logins it became root."""
+def test_database_backup_rejects_fifo_or_symlink_of_other_user(server: Daemon, tmp_path: Path, name: str) -> None:
+    """The backup contains the key that signs logins, which grants root."""
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "link").symlink_to("pipe")
     os.lchown(tmp_path / name, _ACCOUNT, _ACCOUNT)
     with open(os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK), "rb") as theirs:
         done = server.command("cluster", "backup", str(tmp_path / name), check=False)
         assert not theirs.read()
-    assert b"another account" in done.stderr
+    assert b"owned by another user" in done.stderr
 
 
-def test_the_log_has_no_secret_of_a_token(server: Daemon) -> None:
-    """A download that fails has not used it up."""
+def test_log_omits_image_secret(server: Daemon) -> None:
+    """The secret is still valid after a failed download."""
     source = {"type": "image", "protocol": "lxd", "server": "https://127.0.0.1:1", "fingerprint": "a" * 64}
     with pytest.raises(ApiError, match="Unable to connect"):
         server.post("/1.0/images", {"source": source | {"secret": "5ec2e7"}})
@@ -39,8 +37,8 @@ def test_the_log_has_no_secret_of_a_token(server: Daemon) -> None:
     assert "5ec2e7" not in server.output()
 
 
-def test_the_file_of_the_log_is_not_for_all_accounts(tmp_path: Path) -> None:
-    """It has the URLs of downloads, with their passwords."""
+def test_log_file_is_not_world_accessible(tmp_path: Path) -> None:
+    """The log contains download URLs, including passwords."""
     daemon = Daemon(tmp_path / "d").start("--logfile", str(tmp_path / "log"))
     try:
         daemon.wait_ready()
@@ -50,7 +48,7 @@ def test_the_file_of_the_log_is_not_for_all_accounts(tmp_path: Path) -> None:
 
 
 def join(server: Daemon, folder: Path, name: str, version: str = "") -> int:
-    """The status of the first step of a join, after which that server's key is trusted."""
+    """Send the first request of a join, which makes the joiner's key trusted, and return the HTTP status."""
     if not server.get("/1.0/cluster")["enabled"]:
         server.put("/1.0/cluster", {"server_name": "first", "enabled": True})
     pair = make()
@@ -62,7 +60,7 @@ def join(server: Daemon, folder: Path, name: str, version: str = "") -> int:
     return curl(server, "-H", "Content-Type: application/json", "-d", f"@{folder / 'body'}", url, pair=files)[0]
 
 
-def test_a_joiner_does_not_hide_in_the_only_list_that_has_it(server: Daemon, tmp_path: Path) -> None:
+def test_status_and_history_escape_control_characters_of_joiner(server: Daemon, tmp_path: Path) -> None:
     assert join(server, tmp_path, "[hidden]\u200b", "[/x]\x1b[2K\x1b[1A") == 200
     for style in ("table", "csv"):
         said = server.command("cluster", "status", "--format", style).stdout.decode()

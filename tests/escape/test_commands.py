@@ -1,4 +1,4 @@
-"""Root inside a container against the host's processes that start commands there."""
+"""Attacks by container root on the daemon and on the host processes that execute commands."""
 
 import encodings
 import inspect
@@ -27,8 +27,8 @@ def python_command(module: ModuleType) -> list[str]:
     return ["/usr/bin/python3", "-I", "-c", inspect.getsource(module)]
 
 
-def test_no_process_of_the_host_can_be_seized_before_it_is_the_command(guest: Guest) -> None:
-    """It stands in the container already, and holds descriptors and memory of the host still."""
+def test_exec_helper_cannot_be_ptraced_before_execve(guest: Guest) -> None:
+    """Before execve, the helper is in the container but still holds host descriptors and memory."""
     guest.power("start")
     pid = str(guest.server.get(f"{guest.url}/state")["pid"])
     inside = ["chrt", "--fifo", "1", "nsenter", "--target", pid, "--user", "--pid", "--setuid", "0", "--setgid", "0"]
@@ -40,13 +40,13 @@ def test_no_process_of_the_host_can_be_seized_before_it_is_the_command(guest: Gu
             command = {"command": ["sleep", "0.02"], "wait-for-websocket": False, "interactive": False}
             guest.server.post(f"{guest.url}/exec", command)
         seized = attacker.stdout.read().splitlines()
-    assert "/bin/busybox" in seized  # It was fast enough for commands at least.
+    assert "/bin/busybox" in seized  # The attacker was fast enough to catch the commands.
     assert str(Path(sys.executable).resolve()) not in seized
 
 
 @contextmanager
 def deaf_files(guest: Guest, *words: str, before: Callable[[], None] = lambda: None) -> Iterator[None]:
-    """Files that root inside serves, as `deaf.py` is told. `before`: what comes right before that."""
+    """Serve a hung FUSE file system as container root. `words` are its arguments; `before` runs just before."""
     pid = str(guest.server.get(f"{guest.url}/state")["pid"])
     before()
     inside = ["nsenter", "--target", pid, "--user", "--setuid", "0", "--setgid", "0"]
@@ -60,18 +60,18 @@ def deaf_files(guest: Guest, *words: str, before: Callable[[], None] = lambda: N
 
 
 def mounts(guest: Guest) -> str:
-    """The file of its mount namespace."""
+    """Return the path of the container's mount namespace."""
     return f"/proc/{guest.server.get(f'{guest.url}/state')['pid']}/ns/mnt"
 
 
 def keeps_answering(guest: Guest) -> None:
-    """The daemon answers for two seconds: it meets what is to hold it up at some moment, of which nobody is told."""
+    """Check for two seconds that the daemon responds, since the moment at which it could block is unknown."""
     for _ in range(20):
         guest.server.request("GET", "/1.0", timeout=5)
         time.sleep(0.1)
 
 
-def test_files_that_never_answer_hold_nobody_but_who_asks_for_them(guest: Guest, fuse: None) -> None:
+def test_hung_fuse_on_dev_pts_does_not_block_daemon(guest: Guest, fuse: None) -> None:
     guest.power("start")
     command = [*host_of(guest.server).enter, "lxc", "exec", "-t", guest.name, "--", "true"]
     with (
@@ -84,25 +84,25 @@ def test_files_that_never_answer_hold_nobody_but_who_asks_for_them(guest: Guest,
             client.kill()
 
 
-def test_files_that_root_inside_serves_are_not_opened(guest: Guest, fuse: None) -> None:
-    """No tool of the host could start while one was, and the daemon stood still for ever."""
+def test_file_api_does_not_open_fuse_files(guest: Guest, fuse: None) -> None:
+    """While such a file is open, starting any external command can block the daemon forever."""
     guest.power("start")
     with (
         deaf_files(guest, mounts(guest), "/mnt", "file"),
         closing(UnixConnection(str(guest.server.socket), 10)) as client,
     ):
         client.request("GET", f"{guest.url}/files?path=/mnt/file")
-        answer = client.getresponse()  # Of which nothing is read.
+        answer = client.getresponse()  # The body is not read yet.
         guest.server.request("POST", f"{guest.url}/snapshots", {"name": "first"}, timeout=5)
         assert all(guest.server.request("GET", "/1.0", timeout=5)[0] == 200 for _ in range(30))
         assert b"overlay" in answer.read()
 
 
 @pytest.mark.parametrize("way", ["-T", "-t"])
-def test_a_command_that_never_ends_to_write_holds_up_nobody(guest: Guest, fuse: None, way: str) -> None:
-    """The daemon read from the pipe, or closed the terminal, to which something inside wrote what is never there."""
+def test_hung_write_to_exec_output_does_not_block_daemon(guest: Guest, fuse: None, way: str) -> None:
+    """A write from a hung FUSE mapping holds a lock that reading the pipe or closing the terminal needs."""
     guest.power("start")
-    own = str(10**9 + os.getpid())  # Others may run this test on the same machine.
+    own = str(10**9 + os.getpid())  # Unique, because this test may run concurrently on one machine.
     command = [*host_of(guest.server).enter, "lxc", "exec", way, guest.name, "--", "sleep", own]
     with subprocess.Popen(command, env=guest.server.environment) as client:
         try:
@@ -114,8 +114,8 @@ def test_a_command_that_never_ends_to_write_holds_up_nobody(guest: Guest, fuse: 
             client.kill()
 
 
-def test_a_directory_that_is_never_listed_to_its_end_holds_up_no_daemon(guest: Guest, fuse: None) -> None:
-    """Each makes a socket there when it starts."""
+def test_hung_listing_of_devlxd_directory_does_not_block_startup(guest: Guest, fuse: None) -> None:
+    """The daemon creates a socket in that directory at startup."""
     guest.power("start")
     pid = guest.server.get(f"{guest.url}/state")["pid"]
     with deaf_files(guest, f"/proc/{pid}/root/dev/lxd"):
@@ -124,8 +124,8 @@ def test_a_directory_that_is_never_listed_to_its_end_holds_up_no_daemon(guest: G
 
 
 @pytest.mark.cgroup("memory")
-def test_limits_change_while_a_control_group_is_never_listed_to_its_end(guest: Guest, fuse: None) -> None:
-    """Root inside sees the directory that has the limits."""
+def test_hung_listing_of_cgroup_does_not_block_limit_update(guest: Guest, fuse: None) -> None:
+    """Container root can see the cgroup directory that holds the limits."""
     guest.power("start")
     group = groups_of(guest.server, guest.name).path("memory", ".")
     with deaf_files(guest, str(group)):
@@ -135,8 +135,8 @@ def test_limits_change_while_a_control_group_is_never_listed_to_its_end(guest: G
 
 @pytest.mark.parametrize("controller", ["freezer", "memory"])
 @pytest.mark.cgroup("memory")
-def test_nobody_looks_for_the_names_of_a_control_group_in_vain(guest: Guest, fuse: None, controller: str) -> None:
-    """The daemon stood still for ever, or whoever asked for a list of containers did."""
+def test_hung_listing_of_cgroup_does_not_block_uncached_lookups(guest: Guest, fuse: None, controller: str) -> None:
+    """Regression: the daemon, or a request for the container list, blocked forever."""
     assert guest.server.process is not None
     with forgetful(guest.server.process.pid) as forget:
         guest.power("start")
@@ -148,7 +148,7 @@ def test_nobody_looks_for_the_names_of_a_control_group_in_vain(guest: Guest, fus
 
 
 def find(command: bytes) -> int | None:
-    """The pid of the process with a command line."""
+    """Return the PID of the process with the given command line."""
     for folder in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             if (folder / "cmdline").read_bytes() == command:
@@ -156,20 +156,20 @@ def find(command: bytes) -> int | None:
     return None
 
 
-def test_no_command_fills_the_disk_of_the_host(guest: Guest) -> None:
-    """Neither by what is recorded of it, nor later by a process that has kept its output."""
+def test_recorded_exec_output_is_limited(guest: Guest) -> None:
+    """The limit also applies to a background process that keeps the output open."""
     guest.power("start")
     logs = guest.server.directory / "logs" / guest.name
     later, now = "(sleep 1; head -c 100000000 /dev/zero; touch /tail) &", "head -c 100000000 /dev/zero"
     guest.server.post(f"{guest.url}/exec", {"command": ["sh", "-c", later], "record-output": True})
-    with pytest.raises(ApiError, match="writes more than"):
+    with pytest.raises(ApiError, match="output: it exceeds the limit"):
         guest.server.post(f"{guest.url}/exec", {"command": ["sh", "-c", now], "record-output": True})
     within(10, "the later writes", lambda: guest.run("test -e /tail")[0] == 0)
     assert sum(path.stat().st_size for path in logs.glob("exec_*")) <= 64 * 2**20
 
 
-def test_a_command_starts_in_no_directory_that_is_closed_to_it(guest: Guest, outside: Outside) -> None:
-    """The host's root may enter it, and starts the command."""
+def test_exec_does_not_start_in_inaccessible_directory(guest: Guest, outside: Outside) -> None:
+    """Host root, which starts the command, can enter the directory."""
     closed = outside.path / "closed"
     (closed / "open").mkdir(parents=True)
     (closed / "open" / "secret").write_text(outside.secret)
@@ -184,7 +184,7 @@ def test_a_command_starts_in_no_directory_that_is_closed_to_it(guest: Guest, out
 
 @pytest.fixture
 def locked(fuse: None) -> Iterator[int]:
-    """The number of a process whose memory nobody can read."""
+    """The PID of a process whose memory cannot be read without blocking."""
     own = ["unshare", "--user", "--map-root-user", "--mount", "--pid", "--fork", "--kill-child"]
     with subprocess.Popen([*own, *python_command(deaf)], stdout=subprocess.PIPE) as attacker:
         try:
@@ -199,14 +199,14 @@ def _child(pid: int) -> int:
     return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
 
 
-def test_a_process_whose_memory_is_locked_does_not_hold_up_the_next_daemon(server: Daemon, locked: int) -> None:
-    """It looks for containers that run, and for tools of the one before, among all processes of the host."""
+def test_process_with_locked_memory_does_not_block_startup(server: Daemon, locked: int) -> None:
+    """At startup the daemon scans all processes for running containers and leftover external commands."""
     server.kill()
     server.start().wait_ready(8)
 
 
-def test_such_a_process_with_the_number_of_a_former_dnsmasq_does_not_hold_it_up(server: Daemon, locked: int) -> None:
-    """Numbers come again, at the latest when the host has started anew."""
+def test_locked_process_with_stale_dnsmasq_pid_does_not_block_startup(server: Daemon, locked: int) -> None:
+    """PIDs are reused, after a reboot at the latest."""
     server.kill()
     note = server.directory / "networks/lxdbr0/dnsmasq.pid"
     os.kill(int(note.read_text()), signal.SIGKILL)
@@ -215,9 +215,12 @@ def test_such_a_process_with_the_number_of_a_former_dnsmasq_does_not_hold_it_up(
     within(5, "the network has another dnsmasq", lambda: int(note.read_text()) != locked)
 
 
-def test_a_command_that_fails_on_its_way_in_imports_nothing_of_the_container(guest: Guest) -> None:
-    """Python printed the error, with lines of the container's file, by the container's codec. That had the spawner's
-    socket and the host's /proc. The read of two bytes is that at the gate."""
+def test_failed_exec_imports_no_python_code_from_container(guest: Guest) -> None:
+    """Printing a traceback would read source files and import a codec from the container.
+
+    That code would have the fork server's socket and the host's /proc. The seccomp filter denies the helper's two-byte
+    synchronization read.
+    """
     planted = {
         f"{drivers.__path__[0]}/runtime/spawner.py": "# coding: cp1252\n",
         f"{encodings.__path__[0]}/cp1252.py": "import os; os.mkdir('/imported')",
@@ -234,8 +237,8 @@ def test_a_command_that_fails_on_its_way_in_imports_nothing_of_the_container(gue
     assert b"The command is not run: PermissionError" in done.stderr
 
 
-def test_a_command_signals_no_command_of_another_container(guest: Guest, fingerprint: str) -> None:
-    """All without a terminal were in the spawner's process group, which `kill 0` reaches across namespaces."""
+def test_exec_cannot_signal_commands_of_other_containers(guest: Guest, fingerprint: str) -> None:
+    """Commands must not share the fork server's process group, because `kill 0` crosses PID namespaces."""
     guest.power("start")
     guest.server.lxc("launch", fingerprint, "other")
     command = [*host_of(guest.server).enter, "lxc", "exec", "-T", "other", "--", "sh", "-c", "echo ready; cat"]
@@ -252,8 +255,8 @@ def test_a_command_signals_no_command_of_another_container(guest: Guest, fingerp
 
 
 @pytest.mark.parametrize("status", ["", "Seccomp: 2"])
-def test_a_false_proc_frees_no_command_of_its_filter(guest: Guest, status: str) -> None:
-    """liblxc read there that the kernel has no filters, or that the command has one already."""
+def test_fake_proc_does_not_disable_seccomp_for_exec(guest: Guest, status: str) -> None:
+    """liblxc reads /proc to learn whether the kernel supports seccomp and whether a filter is already loaded."""
     guest.server.patch(guest.url, {"config": {"security.syscalls.blacklist": "sethostname errno 1"}})
     guest.power("start")
     assert "not permitted" in guest.run("hostname free")[1]
@@ -262,8 +265,8 @@ def test_a_false_proc_frees_no_command_of_its_filter(guest: Guest, status: str) 
 
 
 @pytest.mark.parametrize("config", [{"raw.lxc": "lxc.cap.drop = net_raw"}, {"security.privileged": "true"}])
-def test_a_false_proc_gives_no_command_capabilities_that_were_dropped(guest: Guest, config: dict[str, str]) -> None:
-    """liblxc reads there how many the kernel has, and drops no others."""
+def test_fake_proc_does_not_restore_dropped_capabilities(guest: Guest, config: dict[str, str]) -> None:
+    """liblxc reads the number of capabilities from /proc and drops none beyond it."""
     guest.server.patch(guest.url, {"config": config})
     guest.power("start")
     assert guest.run("umount -l /proc && mkdir -p /proc/sys/kernel") == (0, "")

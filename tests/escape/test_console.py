@@ -1,4 +1,4 @@
-"""Root inside a container against liblxc's monitor, which copies between its console and a client."""
+"""Attacks by container root on the liblxc monitor, which relays data between the console and a client."""
 
 import hashlib
 import random
@@ -17,7 +17,7 @@ from tests.harness.daemons import within
 
 @pytest.fixture
 def monitor(guest: Guest) -> int:
-    """That of the guest, which runs with a device."""
+    """Start the container with a device and return the PID of its monitor."""
     guest.plug(node={"type": "unix-char", "path": "/dev/node", "major": "10", "minor": "237"})
     guest.power("start")
     found = parent(guest.server.get(f"{guest.url}/state")["pid"])
@@ -26,13 +26,13 @@ def monitor(guest: Guest) -> int:
 
 
 def lxc(guest: Guest, *words: str) -> subprocess.CompletedProcess[bytes]:
-    """The client, which must end."""
+    """Run the `lxc` client with a timeout."""
     argv, environment = [*host_of(guest.server).enter, "lxc", *words], guest.server.environment
     return subprocess.run(argv, env=environment, input=b"", capture_output=True, timeout=30, check=False)
 
 
 def flood(guest: Guest, monitor: int) -> Client:
-    """A client at the console, to which more is written than it reads: the monitor waits."""
+    """Attach a client and flood it with console output until the monitor blocks."""
     guest.run("yes >/dev/console 2>&1 &")
     client = Client(guest.server, guest.name)
     client.read_until(b"y\r")
@@ -50,21 +50,21 @@ def is_writing(pid: int) -> bool:
     return Path(f"/proc/{pid}/wchan").read_text() == "wait_woken"
 
 
-def test_a_full_console_holds_up_nothing_once_its_client_has_gone(guest: Guest, monitor: int) -> None:
-    """The monitor waited for ever to write to that client: no command started, and the container could not end."""
+def test_full_console_does_not_block_after_client_disconnects(guest: Guest, monitor: int) -> None:
+    """Regression: the monitor blocked forever writing to the client, so exec and stop both hung."""
     flood(guest, monitor).close()
     assert lxc(guest, "exec", guest.name, "echo", "alive").stdout == b"alive\n"
 
 
-def test_a_full_console_keeps_nobody_from_stopping_its_container(guest: Guest, monitor: int) -> None:
-    """A change of its devices waited for the monitor, and `lxc stop --force` was refused meanwhile."""
+def test_full_console_does_not_block_stop(guest: Guest, monitor: int) -> None:
+    """Regression: a device update waited for the monitor, and `lxc stop --force` was rejected meanwhile."""
     with closing(flood(guest, monitor)):
         lxc(guest, "config", "device", "remove", guest.name, "node")
         guest.power("stop")
 
 
 def sit_down(guest: Guest) -> Client:
-    """A client at a console that hands on each byte as it is, and that nobody reads."""
+    """Attach a client to a console in raw mode that no process reads."""
     guest.run("stty -F /dev/console raw -echo")
     client = Client(guest.server, guest.name)
     within(10, "a session", lambda: guest.run("stty size </dev/console")[1] == "33 99\n")
@@ -72,8 +72,8 @@ def sit_down(guest: Guest) -> Client:
 
 
 @pytest.mark.usefixtures("monitor")
-def test_input_that_nobody_reads_holds_up_nothing(guest: Guest) -> None:
-    """The monitor waited for ever to write it, also when the client had gone."""
+def test_unread_console_input_does_not_block_monitor(guest: Guest) -> None:
+    """Regression: the monitor blocked forever writing the input, even after the client disconnected."""
     with closing(sit_down(guest)) as client:
         assert client.paste(b"x" * (64 << 20)), "the daemon takes input without end"
         assert lxc(guest, "exec", guest.name, "--", "sh", "-c", "echo alive >/dev/console").returncode == 0
@@ -83,8 +83,8 @@ def test_input_that_nobody_reads_holds_up_nothing(guest: Guest) -> None:
 
 
 @pytest.mark.parametrize("raw", ["", "lxc.tty.max = 2", "lxc.pty.max = 0"])
-def test_a_large_paste_waits_for_its_reader_and_arrives_whole(guest: Guest, raw: str) -> None:
-    """Also in a container that a former daemon has started, and whose monitor has other terminals."""
+def test_large_paste_is_delivered_completely(guest: Guest, raw: str) -> None:
+    """The container was started by a previous daemon process, and its monitor may have other terminals."""
     guest.server.patch(guest.url, {"config": {"raw.lxc": raw}})
     guest.power("start")
     guest.server.kill()
@@ -98,8 +98,8 @@ def test_a_large_paste_waits_for_its_reader_and_arrives_whole(guest: Guest, raw:
 
 
 @pytest.mark.usefixtures("monitor")
-def test_input_that_nobody_has_read_leaves_no_connection_behind(guest: Guest) -> None:
-    """The daemon kept the websocket for ever, with its messages. So it did for the input of a command."""
+def test_unread_console_input_leaks_no_connection(guest: Guest) -> None:
+    """Regression: the daemon never released the websocket and its buffered messages."""
 
     assert guest.server.process is not None
     descriptors = Path(f"/proc/{guest.server.process.pid}/fd")

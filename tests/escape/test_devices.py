@@ -1,4 +1,4 @@
-"""Root inside a container, and whoever supplied its image, against what devices give of the host."""
+"""Attacks by container root or an image author on the host resources that devices expose."""
 
 import os
 import shutil
@@ -16,10 +16,10 @@ from tests.harness.daemons import ApiError, Daemon, within
 from tests.harness.namespaces import run
 
 LOOPS = Path("/dev/loop-control")
-"""A device that is there, that no container needs, and that does nothing when it is opened."""
+"""A device that exists, that no container needs and that is harmless to open."""
 
 
-def test_a_node_that_was_not_given_opens_no_device_of_the_host(guest: Guest) -> None:
+def test_unconfigured_device_node_cannot_be_opened(guest: Guest) -> None:
     disk = next(path for path in Path("/dev").iterdir() if path.is_block_device())
     for name, device in (("disk", disk), ("loops", LOOPS)):
         bring(guest, name, device)
@@ -32,8 +32,8 @@ def test_a_node_that_was_not_given_opens_no_device_of_the_host(guest: Guest) -> 
     assert guest.run("head -c 1 /dev/urandom >/dev/null && : </dev/ptmx")[0] == 0
 
 
-def test_nobody_ends_the_file_systems_that_others_serve(guest: Guest) -> None:
-    """Those by FUSE: who has mounted one may end it there, and the roots of other containers have the same id."""
+def test_fusectl_is_hidden_from_containers(guest: Guest) -> None:
+    """The owner of a FUSE mount can abort it through fusectl, and containers share their root's UID."""
     assert guest.server.process is not None
     place = "/sys/fs/fuse/connections"
     run("nsenter", "--target", str(guest.server.process.pid), "--mount", "mount", "-t", "fusectl", "none", place)
@@ -42,7 +42,7 @@ def test_nobody_ends_the_file_systems_that_others_serve(guest: Guest) -> None:
     assert status == 0 and f" {place} tmpfs ro," in mounts and "fusectl" not in mounts
 
 
-def test_a_device_that_is_given_can_be_used_until_it_is_taken(guest: Guest) -> None:
+def test_unix_device_is_usable_until_removed(guest: Guest) -> None:
     bring(guest, "loops", LOOPS)
     given = {"type": "unix-char", "source": str(LOOPS), "path": "/dev/given", "mode": "0666"}
     guest.plug(given=given)
@@ -54,7 +54,7 @@ def test_a_device_that_is_given_can_be_used_until_it_is_taken(guest: Guest) -> N
         guest.plug(given=given)
 
 
-def test_a_device_that_is_given_is_not_given_to_accounts_of_the_host(guest: Guest) -> None:
+def test_unix_device_is_inaccessible_to_host_users(guest: Guest) -> None:
     guest.plug(given={"type": "unix-char", "source": str(LOOPS), "path": "/dev/given", "mode": "0666"})
     guest.power("start")
     (node,) = (guest.server.directory / "devices" / guest.name).glob("unix.*")
@@ -63,7 +63,7 @@ def test_a_device_that_is_given_is_not_given_to_accounts_of_the_host(guest: Gues
     assert guest.run(": </dev/given")[0] == 0
 
 
-def test_a_disk_of_nodes_is_there_for_their_use(guest: Guest) -> None:
+def test_disk_with_device_node_source_is_usable(guest: Guest) -> None:
     LOOPS.chmod(0o666)
     try:
         guest.plug(loops={"type": "disk", "source": str(LOOPS), "path": "/dev/loops"})
@@ -73,7 +73,7 @@ def test_a_disk_of_nodes_is_there_for_their_use(guest: Guest) -> None:
         LOOPS.chmod(0o600)
 
 
-def test_so_is_a_directory_of_nodes(guest: Guest) -> None:
+def test_disk_with_directory_of_device_nodes_is_usable(guest: Guest) -> None:
     folder = Path(tempfile.mkdtemp(dir="/dev"))
     try:
         folder.chmod(0o755)
@@ -86,8 +86,8 @@ def test_so_is_a_directory_of_nodes(guest: Guest) -> None:
         shutil.rmtree(folder)
 
 
-def test_a_link_in_a_disk_below_dev_opens_no_device_of_the_host(guest: Guest) -> None:
-    """Whoever can write in /dev/shm chose the devices that the container may use."""
+def test_symlink_in_disk_under_dev_grants_no_device(guest: Guest) -> None:
+    """Otherwise anyone who can write to /dev/shm could choose the devices that the container may use."""
     folder = Path(tempfile.mkdtemp(dir="/dev/shm"))
     try:
         (folder / "link").symlink_to(LOOPS)
@@ -100,8 +100,10 @@ def test_a_link_in_a_disk_below_dev_opens_no_device_of_the_host(guest: Guest) ->
 
 
 def bring(guest: Guest, name: str, device: Path) -> None:
-    """The container has a node with the numbers of a device of the host, for everybody. It is on a disk, where only the
-    rules for devices refuse it: among the container's own files no node works."""
+    """Give the container a world-accessible node with the numbers of a host device.
+
+    The node is on a disk device, where only the device cgroup denies access. The rootfs is mounted nodev.
+    """
     found, folder = device.stat(), guest.server.directory / "brought"
     folder.mkdir(exist_ok=True)
     (folder / name).unlink(missing_ok=True)
@@ -113,7 +115,7 @@ def bring(guest: Guest, name: str, device: Path) -> None:
 
 @pytest.fixture
 def given(server: Daemon) -> Iterator[Path]:
-    """A directory of the host in which everybody may write."""
+    """A world-writable host directory."""
     path = server.directory / "given"
     path.mkdir()
     path.chmod(0o777)
@@ -123,8 +125,8 @@ def given(server: Daemon) -> Iterator[Path]:
     subprocess.run(["rm", "-rf", path], check=True)
 
 
-def test_a_device_that_goes_takes_no_file_of_the_host_along(guest: Guest, given: Path) -> None:
-    """Root inside has put a directory of the host, in which it may delete nothing, where the device was."""
+def test_device_removal_deletes_no_host_file(guest: Guest, given: Path) -> None:
+    """Container root mounts a host directory that it cannot modify over the device's directory."""
     given.chmod(0o755)
     guest.plug(
         given={"type": "disk", "source": str(given), "path": "/mnt/given"},
@@ -147,7 +149,7 @@ for file in {path}/new /tmp/again/new {path}/word; do echo x >$file; done
 
 
 @pytest.mark.parametrize("plugged", [False, True], ids=["from the start", "plugged"])
-def test_what_is_given_to_read_cannot_be_written(guest: Guest, given: Path, plugged: bool) -> None:
+def test_read_only_disk_cannot_be_remounted_writable(guest: Guest, given: Path, plugged: bool) -> None:
     disk = {"type": "disk", "source": str(given), "path": "/mnt/given", "readonly": "true"}
     file = disk | {"source": str(given / "word"), "path": "/etc/word"}
     if plugged:
@@ -171,10 +173,10 @@ mkdir -p /mnt/given && mount -t proc proc /proc
 while :; do mount -o remount,bind,rw /mnt/given && echo x >/mnt/given/new; sleep 0.1; done >/dev/null 2>&1 &
 exec unshare -U sleep 1000
 """
-"""An init that looks like that of a privileged container, and leaves somebody behind."""
+"""An init that leaves a process behind and enters a new user namespace, so that it looks privileged."""
 
 
-def test_what_is_plugged_is_read_only_though_init_has_left_its_user_namespace(guest: Guest, given: Path) -> None:
+def test_read_only_hotplug_is_rejected_if_init_left_its_user_namespace(guest: Guest, given: Path) -> None:
     (guest.rootfs / "sbin/init").unlink()
     (guest.rootfs / "sbin/init").write_text(_LEAVE)
     (guest.rootfs / "sbin/init").chmod(0o755)
@@ -185,18 +187,18 @@ def test_what_is_plugged_is_read_only_though_init_has_left_its_user_namespace(gu
     with pytest.raises(ApiError, match="has left its user namespace"):
         guest.plug(given={"type": "disk", "source": str(given), "path": "/mnt/given", "readonly": "true"})
     assert [path.name for path in given.iterdir()] == ["word"]
-    guest.plug(word={"type": "none"})  # What it has can be taken from it.
+    guest.plug(word={"type": "none"})  # Removing a device still works.
     assert "/etc/word" not in Path(f"/proc/{init}/mounts").read_text()
 
 
-def test_a_root_that_is_read_only_stays_so(guest: Guest) -> None:
+def test_read_only_root_cannot_be_remounted_writable(guest: Guest) -> None:
     guest.plug(root={"type": "disk", "path": "/", "pool": "default", "readonly": "true"})
     guest.power("start")
     status, shown = guest.run("mount -o remount,bind,rw /; mount -o remount,rw /; echo x >/new")
     assert status == 1 and shown.endswith("sh: can't create /new: Read-only file system\n")
 
 
-def test_a_volume_that_is_given_to_read_cannot_be_written(guest: Guest) -> None:
+def test_read_only_volume_cannot_be_remounted_writable(guest: Guest) -> None:
     volumes = "/1.0/storage-pools/default/volumes/custom"
     guest.server.post(volumes, {"name": "vol"})
     disk = {"type": "disk", "pool": "default", "source": "vol", "path": "/mnt/vol"}
@@ -215,9 +217,11 @@ def test_a_volume_that_is_given_to_read_cannot_be_written(guest: Guest) -> None:
         guest.server.delete(f"{volumes}/vol")
 
 
-def test_an_interface_from_elsewhere_does_not_go_to_the_host(guest: Guest) -> None:
-    """Root inside has put one in place of the host's that stands upon a link of the same number, in a network of its
-    own: whatever the host or other containers said on it, root inside would hear."""
+def test_substituted_macvlan_is_not_returned_to_host(guest: Guest) -> None:
+    """Container root replaces a physical NIC with a macvlan whose parent has the same index.
+
+    The parent is in a nested network namespace, where container root could read all traffic sent to the interface.
+    """
     host = host_of(guest.server).enter
     run(*host, "ip", "link", "add", "below0", "type", "veth", "peer", "name", "below1")
     run(*host, "ip", "link", "add", "link", "below0", "name", "own0", "type", "macvlan", "mode", "bridge")
@@ -245,8 +249,8 @@ def _network(process: int | str) -> Path:
     return Path(f"/proc/{process}/ns/net").readlink()
 
 
-def test_an_interface_that_goes_back_to_the_host_is_the_hosts(guest: Guest) -> None:
-    """Root inside has given its name to one of its own, on which the host would hear what root inside says."""
+def test_renamed_physical_nic_is_returned_to_host(guest: Guest) -> None:
+    """Container root gives the NIC's name to its own veth, through which it could reach the host."""
     host = host_of(guest.server).enter
     run(*host, "ip", "link", "add", "own0", "address", "00:16:3e:00:00:77", "type", "veth", "peer", "name", "own1")
     try:
@@ -262,8 +266,8 @@ def test_an_interface_that_goes_back_to_the_host_is_the_hosts(guest: Guest) -> N
         run(*host, "ip", "link", "del", "own1", check=False)
 
 
-def test_liblxc_brings_the_host_no_interface_that_root_inside_has_made(guest: Guest) -> None:
-    """At the end it takes whatever has the number of the host's one, and gives it that name."""
+def test_forged_interface_is_not_returned_to_host_on_stop(guest: Guest) -> None:
+    """On stop, liblxc moves whichever interface has the physical NIC's index to the host, under that name."""
     host = host_of(guest.server).enter
     run(*host, "ip", "link", "add", "below0", "type", "veth", "peer", "name", "below1")
     run(*host, "ip", "link", "add", "link", "below0", "name", "own0", "type", "macvlan", "mode", "bridge")
@@ -282,8 +286,8 @@ def test_liblxc_brings_the_host_no_interface_that_root_inside_has_made(guest: Gu
     assert "own0" not in found
 
 
-def test_a_bridge_of_the_host_is_not_taken_for_a_false_interface(guest: Guest) -> None:
-    """The name is free on the host while the container has the interface."""
+def test_host_bridge_is_not_mistaken_for_forged_interface(guest: Guest) -> None:
+    """The NIC's name is free on the host while the container has the NIC."""
     host = host_of(guest.server).enter
     run(*host, "ip", "link", "add", "own0", "type", "veth", "peer", "name", "own1")
     guest.plug(own={"type": "nic", "nictype": "physical", "parent": "own0", "name": "phys0"})

@@ -1,4 +1,4 @@
-"""Root inside a container holds a directory of its own, by listing it into memory that is never there."""
+"""Container root holds a directory's lock by listing it into a buffer backed by hung FUSE."""
 
 import subprocess
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ URL, VOLUMES = "/1.0/containers", "/1.0/storage-pools/apart/volumes/custom"
 
 @pytest.fixture(scope="module")
 def pool(server: Daemon) -> Iterator[str]:
-    """One with a file system of its own: others use that of the tests."""
+    """A pool on its own file system, so that its locks do not affect other tests."""
     source = server.directory.with_name("apart")
     source.mkdir()
     run("mount", "-t", "tmpfs", "-o", "size=64M", "none", str(source))
@@ -34,7 +34,7 @@ def pool(server: Daemon) -> Iterator[str]:
 
 @pytest.fixture
 def neighbours(server: Daemon, fingerprint: str, pool: str) -> Iterator[Guest]:
-    """`evil`, which runs, and `other`."""
+    """The containers `evil` (running) and `other` in the same pool."""
     image, root = {"type": "image", "fingerprint": fingerprint}, {"type": "disk", "path": "/", "pool": pool}
     for name in ("evil", "other"):
         server.post(URL, {"name": name, "source": image, "devices": {"root": root}})
@@ -46,7 +46,7 @@ def neighbours(server: Daemon, fingerprint: str, pool: str) -> Iterator[Guest]:
 
 @contextmanager
 def no_renames(guest: Guest) -> Iterator[None]:
-    """Nothing moves from one directory to another in its file system: the kernel does one such rename at a time."""
+    """Block all cross-directory renames in the container's file system, which the kernel serializes."""
     pid = str(guest.server.get(f"{guest.url}/state")["pid"])
     root = f"/proc/{pid}/root"
     inside = ["nsenter", "--target", pid, "--user", "--setuid", "0", "--setgid", "0", "/usr/bin/python3", "-c"]
@@ -57,8 +57,8 @@ def no_renames(guest: Guest) -> Iterator[None]:
     waiting.wait(10)
 
 
-def test_the_rename_of_a_neighbour_holds_up_no_daemon(neighbours: Guest, fuse: None) -> None:
-    """Its snapshots go to another directory. The daemon stood still, and nobody could stop who held it."""
+def test_blocked_container_rename_does_not_block_daemon(neighbours: Guest, fuse: None) -> None:
+    """Renaming a container moves its snapshots across directories, which must not block the event loop."""
     server = neighbours.server
     server.post(f"{URL}/other/snapshots", {"name": "s1"})
     with no_renames(neighbours):
@@ -69,7 +69,7 @@ def test_the_rename_of_a_neighbour_holds_up_no_daemon(neighbours: Guest, fuse: N
 
 @contextmanager
 def deletion_held_up(guest: Guest) -> Iterator[ThreadPoolExecutor]:
-    """The kernel removes no directory while somebody lists it, and keeps the one above locked meanwhile."""
+    """Block a volume deletion: rmdir waits for a listing while it holds the parent directory's lock."""
     server = guest.server
     server.post(VOLUMES, {"name": "lent"})
     guest.plug(lent={"type": "disk", "pool": "apart", "source": "lent", "path": "/lent"})
@@ -95,10 +95,8 @@ def deletion_held_up(guest: Guest) -> Iterator[ThreadPoolExecutor]:
     ],
     ids=["make", "rename", "delete", "status"],
 )
-def test_the_deletion_of_a_volume_that_it_has_kept_holds_up_no_daemon(
-    neighbours: Guest, fuse: None, asked: tuple[Any, ...]
-) -> None:
-    """The daemon stood still as soon as it had to do with another volume of that pool."""
+def test_blocked_volume_deletion_does_not_block_daemon(neighbours: Guest, fuse: None, asked: tuple[Any, ...]) -> None:
+    """Regression: the daemon hung as soon as it accessed another volume in the pool."""
     server = neighbours.server
     server.post(VOLUMES, {"name": "old"})
     try:
@@ -112,7 +110,7 @@ def test_the_deletion_of_a_volume_that_it_has_kept_holds_up_no_daemon(
 
 
 @pytest.mark.parametrize("is_denied", [False, True])
-def test_fuse_is_taken_away_as_security_md_says(guest: Guest, fuse: None, is_denied: bool) -> None:
+def test_fuse_can_be_denied_as_documented(guest: Guest, fuse: None, is_denied: bool) -> None:
     rules = "lxc.cgroup.devices.deny = c 10:229 rwm\nlxc.cgroup2.devices.deny = c 10:229 rwm"
     guest.server.patch(guest.url, {"config": {"raw.lxc": rules if is_denied else ""}})
     guest.power("start")

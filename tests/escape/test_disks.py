@@ -1,4 +1,4 @@
-"""Root in a container chooses what is in its files, and so what a disk of the host looks like that has them."""
+"""Container root writes forged RAID superblocks into its files, and thereby onto the host's disk."""
 
 import os
 import struct
@@ -18,15 +18,15 @@ from lxdnode.drivers.storage.registry import find
 pytestmark = pytest.mark.slow
 
 _EXTENT = 4 << 20
-"""Bytes of the smallest part of a volume group."""
+"""Size of an LVM extent in bytes."""
 _SIZE = 75 * _EXTENT + (1 << 20)
-"""Of a disk: LVM takes 1 MiB for itself, and all the rest."""
+"""Disk size in bytes: 1 MiB of LVM metadata, with the rest divided exactly into extents."""
 _MAGIC = 0xA92B4EFC
 
 
 @contextmanager
 def blank(file: Path) -> Iterator[Path]:
-    """A blank disk."""
+    """Yield an empty loop device."""
     file.touch()
     os.truncate(file, _SIZE)
     found = subprocess.check_output(["losetup", "--find", "--show", file], text=True).strip()
@@ -43,14 +43,14 @@ def device(tmp_path: Path) -> Iterator[Path]:
 
 
 def member() -> bytes:
-    """What says "member of a RAID" at the end of a disk."""
+    """Return an md superblock that marks a disk as a RAID member if it is at the end of the disk."""
     place = (_SIZE // 512 - 16) & ~7
     head = struct.pack("<IIII16s32sQIIQII", _MAGIC, 1, 0, 0, b"A" * 16, b"evil", 0, 1, 0, place, 0, 2)
     return (head.ljust(128, b"\0") + struct.pack("<QQQ", 0, place, place)).ljust(1024, b"\0")
 
 
 def fill(folder: Path) -> None:
-    """Writes that into a file until the disk is full."""
+    """Write RAID superblocks to a file until the disk is full."""
     with pytest.raises(OSError, match="No space left"), (folder / "file").open("wb", buffering=0) as file:
         while True:
             file.write(member() * 1024)
@@ -58,10 +58,10 @@ def fill(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("is_given", [False, True])
-async def test_a_pool_is_found_again_whatever_is_written_into_it(
+async def test_btrfs_pool_mounts_despite_forged_raid_superblock(
     device: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_given: bool
 ) -> None:
-    """All containers of the pool would be gone after a reboot. `is_given`: somebody else has made its file system."""
+    """Otherwise the pool would be missing after a reboot. `is_given` means a pre-existing file system."""
     (tmp_path / "state").mkdir()
     if is_given:
         await run("mkfs.btrfs", "--quiet", device)
@@ -72,15 +72,15 @@ async def test_a_pool_is_found_again_whatever_is_written_into_it(
     try:
         fill(await pool.create_volume(volume))
         await pool.unmount()
-        monkeypatch.setenv("BLKID_FILE", str(tmp_path / "fresh"))  # What blkid knows is forgotten by a reboot.
+        monkeypatch.setenv("BLKID_FILE", str(tmp_path / "fresh"))  # A reboot clears the blkid cache.
         await pool.mount()
         assert (pool.path(volume) / "file").exists()
     finally:
         await pool.delete()
 
 
-async def test_all_disks_of_a_pool_are_found_again(device: Path, tmp_path: Path) -> None:
-    """Somebody else has made its file system on two."""
+async def test_multi_device_btrfs_is_detected_despite_forged_superblock(device: Path, tmp_path: Path) -> None:
+    """The pool uses a pre-existing file system on two devices."""
     (tmp_path / "state").mkdir()
     with blank(tmp_path / "second") as second:
         await run("mkfs.btrfs", "--quiet", "--data", "single", device, second)
@@ -93,17 +93,17 @@ async def test_all_disks_of_a_pool_are_found_again(device: Path, tmp_path: Path)
             await pool.delete()
 
 
-async def test_a_volume_group_is_found_again_whatever_is_written_into_it(
+async def test_volume_group_is_detected_despite_forged_raid_superblock(
     device: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """LVM takes members of a RAID for none of its own."""
-    (tmp_path / "lvm.conf").write_text("global { activation = 0 }\n")  # This kernel may have no device mapper.
+    """LVM ignores devices that look like RAID members."""
+    (tmp_path / "lvm.conf").write_text("global { activation = 0 }\n")  # This kernel may lack device mapper.
     monkeypatch.setenv("LVM_SYSTEM_DIR", str(tmp_path))
     group = Group("lxdn-evil")
     await group.create(device, ())
     shape = ("--noheadings", "--nosuffix", "--units", "b", "--options", "pe_start,pv_size")
     first, size = map(int, (await run("pvs", *shape, device)).split())
-    with device.open("r+b") as disk:  # As a volume would that has the last extent.
+    with device.open("r+b") as disk:  # Write as the volume that owns the last extent would.
         disk.seek(first + size - _EXTENT)
         disk.write(member() * (_EXTENT // 1024))
     assert await disks.probe(device, "TYPE") == "LVM2_member"
@@ -111,10 +111,8 @@ async def test_a_volume_group_is_found_again_whatever_is_written_into_it(
 
 
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
-async def test_a_volume_can_be_mounted_again_whatever_is_written_into_it(
-    device: Path, tmp_path: Path, kind: str
-) -> None:
-    """Its snapshots, too, and other containers may use it."""
+async def test_block_volume_mounts_despite_forged_raid_superblock(device: Path, tmp_path: Path, kind: str) -> None:
+    """A failure would also affect the volume's snapshots and other containers that use it."""
     place = tmp_path / "volume"
     place.mkdir()
     await filesystems.make(device, kind, is_zeroed=True)

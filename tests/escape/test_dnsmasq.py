@@ -1,4 +1,4 @@
-"""Root inside a container against the server of names and addresses of a network."""
+"""Attacks by container root on a network's DNS and DHCP server."""
 
 import os
 import signal
@@ -26,8 +26,8 @@ with socket.create_connection(("10.95.0.1", 53)) as own:
 
 
 @pytest.mark.parametrize("has_died", [False, True])
-def test_an_open_connection_keeps_no_dnsmasq_from_starting(guest: Guest, has_died: bool) -> None:
-    """A child of dnsmasq serves it, and has all the sockets of its parent."""
+def test_open_dns_connection_does_not_block_dnsmasq_restart(guest: Guest, has_died: bool) -> None:
+    """A child of dnsmasq serves the connection and inherits all of its parent's sockets."""
     guest.power("start")
     within(20, "it has a router by DHCP", lambda: "default" in guest.run("ip route")[1])
     with subprocess.Popen([*inside(guest), _HOLD], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
@@ -39,8 +39,8 @@ def test_an_open_connection_keeps_no_dnsmasq_from_starting(guest: Guest, has_die
         assert guest.run("udhcpc -n -q -t 3 -T 1 -i eth0 -s /bin/true")[0] == 0
 
 
-def test_no_other_process_of_its_account_is_asked_for_its_command_line(server: Daemon) -> None:
-    """With locked memory it would never tell. This one shows by its end that it was asked, and holds up nobody."""
+def test_other_processes_of_dnsmasq_user_are_not_inspected(server: Daemon) -> None:
+    """Reading a command line can block. This decoy would be killed if the daemon read its command line."""
     note = server.directory / "networks/lxdbr0/dnsmasq.pid"
     argv = ["sh", "-c", "printf dnsmasq >/proc/self/comm; echo; read line; echo alive", f"--pid-file={note}"]
     with subprocess.Popen(argv, user=note.stat().st_uid, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
@@ -58,8 +58,8 @@ os.execv(sys.argv[1], sys.argv[1:])
 """
 
 
-def test_a_daemon_with_a_thousand_open_files_goes_on(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It ended at its next look at dnsmasq. Sixty containers take so many, or a dozen with connections to /dev/lxd."""
+def test_daemon_works_with_descriptors_above_1024(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: checking dnsmasq crashed the daemon. About sixty containers use this many descriptors."""
     monkeypatch.setattr(guest.server, "program", [sys.executable, "-c", _CROWDED, *guest.server.program])
     start_next_daemon(guest)
     guest.power("start")

@@ -1,4 +1,4 @@
-"""Root inside a container, and what the host writes into its files: nothing of the host gets another owner by it."""
+"""Attacks by container root on the file API, which reads and writes its files from the host."""
 
 import ctypes
 import os
@@ -16,7 +16,7 @@ from tests.escape.conftest import Guest, Outside
 from tests.harness.daemons import ApiError
 
 FOLDER, DEVICE = Path("/sys/kernel"), Path("/dev/full")
-"""What all containers share with the host, and whose owner nobody needs."""
+"""Paths that all containers share with the host and whose owner is safe to change."""
 _LINKS = 40
 _IN_OPEN = 0x20
 _FAN_CLASS_CONTENT, _FAN_MARK_ADD, _FAN_CLOSE, _FAN_OPEN_PERM = 0x4, 0x1, 0x18, 0x10000
@@ -34,8 +34,10 @@ for number in range(int(sys.argv[2])):
             pass
         time.sleep(pause)
 """
-"""Gives a device and each link that appears the other's name for a moment. A file on which another mount namespace has
-mounted something can be renamed."""
+"""Script that briefly swaps the names of a device and each new symlink.
+
+A file that is a mount point only in another mount namespace can be renamed.
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -56,8 +58,8 @@ while True:
 """
 
 
-def test_a_directory_that_all_containers_share_keeps_its_owner(guest: Guest, tmp_path: Path) -> None:
-    """Its owner could close it to the others."""
+def test_push_does_not_chown_shared_directory(guest: Guest, tmp_path: Path) -> None:
+    """The new owner could lock other containers out of the directory."""
     (tmp_path / "folder").mkdir(mode=0o755)
     guest.power("start")
     assert guest.run(f"mkdir /root/folder && mount --bind {FOLDER} /root/folder") == (0, "")
@@ -65,7 +67,7 @@ def test_a_directory_that_all_containers_share_keeps_its_owner(guest: Guest, tmp
     assert FOLDER.stat().st_uid == 0
 
 
-def test_a_device_that_takes_the_name_of_a_new_link_keeps_its_owner(guest: Guest) -> None:
+def test_symlink_push_race_does_not_chown_device(guest: Guest) -> None:
     guest.power("start")
     assert guest.run(f"touch /root/device && mount --bind {DEVICE} /root/device") == (0, "")
     init = guest.server.get(f"{guest.url}/state")["pid"]
@@ -79,8 +81,8 @@ def test_a_device_that_takes_the_name_of_a_new_link_keeps_its_owner(guest: Guest
     assert DEVICE.stat().st_uid == 0
 
 
-def test_the_directory_of_its_socket_takes_no_files(guest: Guest) -> None:
-    """It lies on a disk of the host, which root inside could fill."""
+def test_push_into_devlxd_directory_is_rejected(guest: Guest) -> None:
+    """The directory is on a host disk, which container root could fill."""
     guest.power("start")
     assert guest.run("mkdir /root/lxd && mount --bind /dev/lxd /root/lxd") == (0, "")
     assert guest.run("mount -o remount,bind,rw /root/lxd")[0] != 0
@@ -88,8 +90,8 @@ def test_the_directory_of_its_socket_takes_no_files(guest: Guest) -> None:
     assert b"Read-only file system" in pushed.stderr
 
 
-def test_a_device_that_takes_the_name_of_a_new_file_is_not_opened(guest: Guest) -> None:
-    """The host may open what the container may not. A watchdog that was opened reboots it."""
+def test_file_push_race_does_not_open_device(guest: Guest) -> None:
+    """The host can open devices that the container cannot. Opening a watchdog reboots the host."""
     folder = guest.rootfs / "root"
     os.mknod(folder / "node", stat.S_IFCHR | 0o666, DEVICE.stat().st_rdev)
     guest.power("start")
@@ -105,7 +107,7 @@ def test_a_device_that_takes_the_name_of_a_new_file_is_not_opened(guest: Guest) 
         assert opened.read() is None
 
 
-def test_a_directory_without_end_takes_no_memory_of_the_host(guest: Guest) -> None:
+def test_directory_listing_size_is_limited(guest: Guest) -> None:
     folder = guest.rootfs / "root/many"
     folder.mkdir()
     for number in range(100_001):
@@ -114,15 +116,15 @@ def test_a_directory_without_end_takes_no_memory_of_the_host(guest: Guest) -> No
         guest.server.get(f"{guest.url}/files?path=/root/many")
 
 
-def test_no_name_stands_twice_in_a_directory(guest: Guest) -> None:
-    """`lxc file pull -r` would make a link of the first, and write through it what the second has become meanwhile."""
+def test_directory_listing_has_no_duplicate_names(guest: Guest) -> None:
+    """`lxc file pull -r` could create a symlink for the first entry and write the second through it."""
     guest.power("start")
     assert guest.run("mkdir /root/d; cd /root/d; touch a $(printf '\\377 \\376 \\357\\277\\275')") == (0, "")
     assert sorted(guest.server.get(f"{guest.url}/files?path=/root/d")) == ["a", "\N{REPLACEMENT CHARACTER}"]
 
 
-def test_what_the_host_writes_for_root_inside_comes_into_no_file_of_the_host(guest: Guest, outside: Outside) -> None:
-    """On a disk in which root inside may write nothing: a key that was meant for it let it into an account there."""
+def test_push_and_delete_obey_container_root_permissions(guest: Guest, outside: Outside) -> None:
+    """Otherwise a symlink could redirect a pushed SSH key into a host user's home on a shared disk."""
     guest.plug(shared={"type": "disk", "source": str(outside.path), "path": "/mnt"})
     guest.power("start")
     assert guest.run("ln -s /mnt /root/keys") == (0, "")
@@ -140,8 +142,8 @@ def test_what_the_host_writes_for_root_inside_comes_into_no_file_of_the_host(gue
     assert (outside.path / "secret").read_text() == outside.secret
 
 
-def test_what_root_inside_may_not_read_is_not_read_for_it(guest: Guest, outside: Outside) -> None:
-    """Neither a file that is closed to it, nor an open one in a directory that is."""
+def test_pull_obeys_container_root_permissions(guest: Guest, outside: Outside) -> None:
+    """Covers an unreadable file and a readable file in an inaccessible directory."""
     (outside.path / "closed").mkdir(mode=0o700)
     (outside.path / "closed/open").write_text(outside.secret)
     (outside.path / "secret").chmod(0o640)
@@ -153,8 +155,8 @@ def test_what_root_inside_may_not_read_is_not_read_for_it(guest: Guest, outside:
             guest.server.get(f"{guest.url}/files?path=/root/keys/{name}")
 
 
-def test_a_file_without_room_does_not_stay_open(guest: Guest) -> None:
-    """The daemon kept it, and its file system, for as long as it ran."""
+def test_push_closes_file_on_enospc(guest: Guest) -> None:
+    """A leaked descriptor would keep the file system busy for as long as the daemon runs."""
     guest.power("start")
     assert guest.run("mount -t tmpfs -o size=4k none /mnt") == (0, "")
     with pytest.raises(ApiError, match="No space left"):
@@ -173,7 +175,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 
 @contextmanager
 def watched(file: Path, event: int) -> Iterator[int]:
-    """A descriptor of fanotify. Who needs its permission waits until the block has ended."""
+    """Yield a fanotify descriptor. Operations that need its permission block until the context exits."""
     libc = ctypes.CDLL(None)
     with open(libc.fanotify_init(_FAN_CLASS_CONTENT, os.O_RDONLY), "rb") as watch:
         if libc.fanotify_mark(watch.fileno(), _FAN_MARK_ADD, ctypes.c_uint64(event), -1, bytes(file)):
@@ -181,7 +183,7 @@ def watched(file: Path, event: int) -> Iterator[int]:
         yield watch.fileno()
 
 
-def test_a_file_that_opens_too_late_does_not_stay_open(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_opened_after_timeout_is_closed(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
     server, file = guest.server, guest.rootfs / "slow"
     file.write_bytes(bytes(2 << 20))
     server.end()
@@ -191,7 +193,7 @@ def test_a_file_that_opens_too_late_does_not_stay_open(guest: Guest, monkeypatch
         for method in ("GET", "POST"):
             with watched(file, _FAN_CLOSE) as closed:
                 with watched(file, _FAN_OPEN_PERM):
-                    assert b"has not answered" in server.request(method, f"{guest.url}/files?path=/slow", b"", {})[2]
+                    assert b"did not respond" in server.request(method, f"{guest.url}/files?path=/slow", b"", {})[2]
                 assert select.select([closed], [], [], 10)[0]  # noqa: TID251 - few files are open
     finally:
         monkeypatch.undo()
@@ -199,8 +201,8 @@ def test_a_file_that_opens_too_late_does_not_stay_open(guest: Guest, monkeypatch
         server.start().wait_ready()
 
 
-def test_files_of_the_kernel_tell_no_more_than_to_root_inside(guest: Guest) -> None:
-    """It can mount one where an edit is expected, which would push the kernel's addresses back to it."""
+def test_pull_from_proc_reveals_no_more_than_container_root_sees(guest: Guest) -> None:
+    """Container root could mount a /proc file over one being edited and get kernel addresses pushed back."""
     guest.power("start")
     pulled = guest.server.request("GET", f"{guest.url}/files?path=/proc/iomem")[2].decode()
     assert pulled == guest.run("cat /proc/iomem")[1] != Path("/proc/iomem").read_text()
@@ -208,8 +210,8 @@ def test_files_of_the_kernel_tell_no_more_than_to_root_inside(guest: Guest) -> N
 
 
 @pytest.mark.parametrize("path", ["/proc/sys/kernel/hostname", "/proc/sys/net/ipv4/ip_forward", "/root/mounted"])
-def test_settings_of_the_kernel_are_refused_with_a_reason(guest: Guest, path: str) -> None:
-    """We would read those of the host. The answer was 500, "Cannot allocate memory"."""
+def test_pull_from_proc_sys_is_rejected_with_reason(guest: Guest, path: str) -> None:
+    """The daemon would read the host's values. Regression: the response was 500, "Cannot allocate memory"."""
     guest.power("start")
     assert guest.run("touch /root/mounted; mount --bind /proc/sys/kernel/hostname /root/mounted")[0] == 0
     status, _, body = guest.server.request("GET", f"{guest.url}/files?path={path}")

@@ -1,4 +1,4 @@
-"""Root in a container wants to keep what comes through a proxy with `nat` that is taken from it."""
+"""Container root tries to keep receiving traffic through a NAT proxy device that has been removed."""
 
 import sys
 import time
@@ -24,7 +24,7 @@ with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SO
 
 @pytest.fixture
 def networked(guest: Guest) -> Iterator[Guest]:
-    """It runs, with the address 9 of each family in a network of its own."""
+    """A running container in its own network, with IPv4 and IPv6 addresses that end in 9."""
     guest.server.lxc("network", "create", "flows", "ipv4.address=10.244.44.1/24", "ipv6.address=fd42:44::1/64")
     guest.server.lxc("network", "set", "flows", "ipv6.dhcp.stateful=true")
     addresses = {"ipv4.address": "10.244.44.9", "ipv6.address": "fd42:44::9"}
@@ -43,7 +43,7 @@ def on_host(guest: Guest, *command: str) -> str:
 
 
 def arrives(guest: Guest, host: str, port: int) -> bool:
-    """Whether a datagram of a sender that has always the same port gets to the guest, where nobody listens."""
+    """Return whether a datagram from a fixed source port reaches the container, where nothing listens."""
     count = "grep Udp6NoPorts /proc/net/snmp6; grep ^Udp: /proc/net/snmp | cut -d ' ' -f 3"
     before = guest.run(count)
     on_host(guest, sys.executable, "-c", _SEND, host, str(port))
@@ -54,7 +54,7 @@ def arrives(guest: Guest, host: str, port: int) -> bool:
     ("listen", "host", "target"),
     [("10.244.44.1", "10.244.44.1", "10.244.44.9"), ("[::]", "fd42:44::1", "[fd42:44::9]")],
 )
-def test_a_sender_that_the_kernel_knows_is_led_there_no_more(
+def test_proxy_removal_deletes_only_its_conntrack_entries(
     networked: Guest, listen: str, host: str, target: str
 ) -> None:
     nat = {"type": "proxy", "bind": "host", "nat": "true", "connect": f"udp:{target}:53"}
@@ -66,8 +66,8 @@ def test_a_sender_that_the_kernel_knows_is_led_there_no_more(
     assert not arrives(networked, host, 5044)
 
 
-def test_connections_to_many_ports_hold_up_no_stop(networked: Guest) -> None:
-    """Root inside can make them itself, by the host's address. A daemon that starts waits for the same work."""
+def test_many_conntrack_entries_do_not_delay_stop(networked: Guest) -> None:
+    """Container root can create the entries through the host's address. Daemon startup does the same cleanup."""
     ports = {"listen": "udp:10.244.44.1:7000-8999", "connect": "udp:10.244.44.9:7000-8999"}
     networked.plug(wide={"type": "proxy", "bind": "host", "nat": "true", **ports})
     within(10, "it leads there", lambda: arrives(networked, "10.244.44.1", 7000))
@@ -79,8 +79,8 @@ def test_connections_to_many_ports_hold_up_no_stop(networked: Guest) -> None:
     assert "sport=40000" not in on_host(networked, "conntrack", "--dump", "--dst-nat")
 
 
-def test_half_a_note_keeps_no_device(networked: Guest) -> None:
-    """A disk that root inside has filled takes only the first blocks of a note with many ports."""
+def test_truncated_state_file_does_not_block_proxy_removal(networked: Guest) -> None:
+    """If container root fills the disk, only the first blocks of a large state file are written."""
     ports = {"listen": "udp:10.244.44.1:7000-8999", "connect": "udp:10.244.44.9:7000-8999"}
     networked.plug(wide={"type": "proxy", "bind": "host", "nat": "true", **ports})
     note = networked.server.directory / "devices" / networked.name / "flows.wide.nat"

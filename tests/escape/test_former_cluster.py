@@ -1,4 +1,4 @@
-"""A member holds back a request to a server that leaves its cluster, and ends it once that is one of its own."""
+"""A member starts a request to a server and completes it after that server has left the cluster."""
 
 import json
 import subprocess
@@ -32,7 +32,7 @@ except OSError:
 
 
 def hold(server: Daemon, pair: Path, *head: str) -> "subprocess.Popen[str]":
-    """A client whose request has begun. It sends its input as the rest, and prints all that it has got."""
+    """Start a client that has sent the request headers. It sends its stdin as the body and prints the response."""
     text = "\r\n".join([*head, "Host: l", "", ""])
     argv = [*host_of(server).enter, sys.executable, "-c", _HOLD, server.address.partition(":")[0], str(pair), text]
     client = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -40,7 +40,7 @@ def hold(server: Daemon, pair: Path, *head: str) -> "subprocess.Popen[str]":
     return client
 
 
-def test_its_members_are_strangers_to_a_server_that_has_left(cluster: Cluster) -> None:
+def test_removed_server_rejects_pending_request_of_former_peer(cluster: Cluster) -> None:
     left, pair = cluster[3], cluster[2].directory / "server"
     body = json.dumps({"type": "client", "certificate": b64encode(make().der).decode()})
     adds = hold(left, pair, "POST /1.0/certificates HTTP/1.1", f"Content-Length: {len(body)}", "Expect: 100-continue")

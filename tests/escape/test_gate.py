@@ -1,4 +1,4 @@
-"""A container whose port cannot be guarded: nothing of it runs."""
+"""No container process runs if the ingress filter cannot be installed on the container's veth."""
 
 import sys
 from collections.abc import Iterator
@@ -26,8 +26,8 @@ def faulty(index, steps):
 netlink.filter_incoming = faulty
 runpy.run_path({!r}, run_name="__main__")
 """
-"""A daemon that once falls at the filter of that nic, or gives the kernel one that it refuses."""
-_WORDS = "The kernel takes no filter for vethkilled .* cls_bpf"
+"""A daemon that, once, either crashes at the filter of `_NIC` or submits a filter that the kernel rejects."""
+_WORDS = "Failed to add a tc filter to vethkilled .* cls_bpf"
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +46,7 @@ def server(directory: Path) -> Iterator[Daemon]:
 
 @pytest.fixture
 def guest(server: Daemon, fingerprint: str) -> Iterator[Guest]:
-    """With a name of its own: its traces are looked for on the whole machine."""
+    """A container with a unique name, because the tests search the whole machine for its leftovers."""
     create(server, "unguarded", fingerprint)
     yield Guest(server, "unguarded")
     server.lxc("delete", "--force", "unguarded", check=False)
@@ -57,18 +57,18 @@ def _arm(guest: Guest, fault: str) -> None:
 
 
 def _watch(guest: Guest) -> Path:
-    """A file that is there once a start has got past its interfaces."""
+    """Return the path of a marker file that is created once a start has set up its interfaces."""
     marker = Path(f"{guest.server.directory}.begun")
     marker.unlink(missing_ok=True)
     guest.server.patch(guest.url, {"config": {"raw.lxc": f"lxc.hook.start-host = touch {marker}"}})
     return marker
 
 
-def test_a_start_fails_when_the_kernel_refuses_the_filter(guest: Guest) -> None:
+def test_start_fails_if_kernel_rejects_filter(guest: Guest) -> None:
     guest.plug(eth1=_NIC)
     begun = _watch(guest)
     _arm(guest, "refuse")
-    with pytest.raises(ApiError, match=f"^Container unguarded cannot be started: {_WORDS}"):
+    with pytest.raises(ApiError, match=f"^Failed to start container unguarded: {_WORDS}"):
         guest.power("start")
     within(10, "nothing of it is left", lambda: is_clean(guest.server, guest.name))
     assert not begun.exists()
@@ -76,7 +76,7 @@ def test_a_start_fails_when_the_kernel_refuses_the_filter(guest: Guest) -> None:
     assert begun.exists()
 
 
-def test_no_nic_is_plugged_when_the_kernel_refuses_the_filter(guest: Guest) -> None:
+def test_nic_hotplug_fails_if_kernel_rejects_filter(guest: Guest) -> None:
     guest.power("start")
     _arm(guest, "refuse")
     with pytest.raises(ApiError, match=_WORDS):
@@ -84,7 +84,7 @@ def test_no_nic_is_plugged_when_the_kernel_refuses_the_filter(guest: Guest) -> N
     assert guest.server.get(f"{guest.url}/state")["network"].keys() == {"eth0", "lo"}
 
 
-def test_a_start_does_not_go_on_without_the_daemon(guest: Guest) -> None:
+def test_start_aborts_if_daemon_crashes_before_filter(guest: Guest) -> None:
     guest.plug(eth1=_NIC)
     begun, log = _watch(guest), guest.server.directory / "logs" / guest.name / "lxc.log"
     _arm(guest, "fall")

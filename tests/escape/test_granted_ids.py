@@ -1,4 +1,4 @@
-"""An account of the host whose ids `raw.idmap` gives to a user of a container."""
+"""Attacks by a host user whose IDs `raw.idmap` maps into a container."""
 
 import os
 import subprocess
@@ -10,7 +10,7 @@ from tests.escape.conftest import Guest, Outside
 pytestmark = pytest.mark.slow
 
 ACCOUNT = 9_000_000
-"""`newuidmap` takes only ids that root has in /etc/subuid."""
+"""`newuidmap` accepts only IDs that /etc/subuid grants to root."""
 
 
 @pytest.fixture
@@ -23,8 +23,8 @@ def as_account(script: str) -> "subprocess.Popen[bytes]":
     return subprocess.Popen(["sh", "-c", script], user=ACCOUNT, group=ACCOUNT, extra_groups=[], stdout=subprocess.PIPE)
 
 
-def test_it_has_the_host_write_no_file(granted: Guest, outside: Outside) -> None:
-    """The directory with the notes of the container was its own, and the host's root followed a link there."""
+def test_mapped_user_cannot_redirect_state_file_writes(granted: Guest, outside: Outside) -> None:
+    """Regression: the user owned the container's state directory, and host root followed a symlink in it."""
     notes, secret = granted.server.directory / "devices" / granted.name, outside.path / "secret"
     granted.power("start")
     read, _ = as_account(f"ln -s {secret} {notes}/stopped; cat {notes}/plugged").communicate()
@@ -33,9 +33,11 @@ def test_it_has_the_host_write_no_file(granted: Guest, outside: Outside) -> None
     assert not read
 
 
-def test_it_comes_near_no_volume_while_its_container_starts(granted: Guest, outside: Outside) -> None:
-    """A program that root in a container makes set-user-id belongs to the host's root on the disk. The pool was open to
-    the account during a start. The hook stands for a process of the account that comes in time."""
+def test_mapped_user_cannot_reach_volumes_during_start(granted: Guest, outside: Outside) -> None:
+    """On disk, a setuid program created by container root belongs to host root.
+
+    The hook stands in for a process of the user that runs during the start.
+    """
     state, seen = granted.server.directory, outside.path / "seen"
     seen.mkdir()
     os.chown(seen, ACCOUNT, ACCOUNT)
@@ -48,11 +50,14 @@ def test_it_comes_near_no_volume_while_its_container_starts(granted: Guest, outs
 
 
 @pytest.mark.parametrize("way", ["rootfs", "volume", "disk"])
-def test_user_65535_gets_nothing_of_the_hosts_root_while_its_container_starts(
+def test_uid_65535_cannot_gain_host_root_during_start(
     guest: Guest, outside: Outside, way: str, request: pytest.FixtureRequest
 ) -> None:
-    """That user may pass where liblxc finds the files. So may root in another container with the same ids, if an
-    account hands it a descriptor. It could put links among the daemon's notes, and run a set-user-id program."""
+    """Container UID 65535 can traverse the directories where liblxc finds the container's files.
+
+    So can root of another container with the same IDs, given a descriptor. Neither may plant symlinks among the
+    daemon's state files or run a setuid program.
+    """
     server, seen = guest.server, outside.path / "seen"
     server.patch(guest.url, {"config": {"security.idmap.isolated": "true", "raw.idmap": f"both {ACCOUNT} 65535"}})
     (guest.rootfs / "mnt").mkdir(exist_ok=True)

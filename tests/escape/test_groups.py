@@ -1,4 +1,4 @@
-"""Root inside a container makes control groups of its own below those that the host has made for it."""
+"""Container root creates child cgroups below the ones that the host created for the container."""
 
 from pathlib import Path
 
@@ -15,8 +15,8 @@ echo 1 >/mnt/lxd-node.payload.other.12345678/cgroup.procs
 
 
 @pytest.mark.cgroup("pids")
-def test_limits_hold_for_all_of_a_container_whose_init_is_in_a_group_below(guest: Guest) -> None:
-    """The group has a name as the host gives them, and the next daemon looks for the container's."""
+def test_limits_apply_when_init_is_in_child_cgroup(guest: Guest) -> None:
+    """The child is named like a container's cgroup, to mislead the restarted daemon."""
     guest.power("start")
     kind = "cgroup2" if detect().version("pids") == 2 else "cgroup -o pids"
     assert guest.run(_MOVE.format(kind=kind)) == (0, "")
@@ -26,16 +26,16 @@ def test_limits_hold_for_all_of_a_container_whose_init_is_in_a_group_below(guest
     assert guest.run("cat /mnt/pids.max") == (0, "20\n")
 
 
-def test_no_process_of_the_host_is_in_a_group_that_root_inside_can_stop(guest: Guest) -> None:
-    """It stands there before it is the command."""
+def test_container_root_cannot_freeze_exec_cgroup(guest: Guest) -> None:
+    """A host process is in that cgroup before it executes the command."""
     guest.power("start")
     assert guest.run("mount -t cgroup2 none /mnt")[0] == 0
     assert guest.run("echo 0 >/mnt/.lxc/cgroup.freeze")[1].endswith("Permission denied\n")
 
 
 @pytest.mark.cgroup("pids")
-def test_a_container_leaves_the_host_processes(guest: Guest) -> None:
-    """When there are no more, the daemon cannot even end the container."""
+def test_default_process_limit_leaves_pids_for_host(guest: Guest) -> None:
+    """If the host runs out of PIDs, the daemon cannot even stop the container."""
     most = int(Path("/proc/sys/kernel/pid_max").read_text())
     guest.power("start")
     assert int(limits_of(guest.server, guest.name)["pids.max"]) <= most / 4
@@ -50,9 +50,8 @@ while :; do echo {word} >/mnt/x/{file}; done >/dev/null 2>&1 &
 """
 
 
-def test_a_container_that_freezes_its_init_can_be_stopped(guest: Guest) -> None:
-    """A frozen process does not die in version 1 of control groups, and who is left in the container freezes it
-    again."""
+def test_container_that_freezes_its_init_can_be_stopped(guest: Guest) -> None:
+    """With cgroup v1 a frozen process cannot be killed, and another process keeps freezing init again."""
     guest.power("start")
     first = {"kind": "cgroup -o freezer", "word": "FROZEN", "file": "freezer.state"}
     second = {"kind": "cgroup2", "word": "1", "file": "cgroup.freeze"}

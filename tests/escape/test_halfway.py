@@ -1,5 +1,7 @@
-"""Root inside a container keeps its init in the middle of `execve`. Who asks /proc for its namespaces, its root or its
-`stat` then waits too, where Linux has its commit 6650527444da."""
+"""Container root keeps its init blocked inside `execve`.
+
+On kernels with commit 6650527444da, reading that process's namespaces, root or `stat` from /proc blocks too.
+"""
 
 import os
 import signal
@@ -19,18 +21,22 @@ from tests.harness.daemons import within
 
 @pytest.fixture
 def init(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> int:
-    """The pid of the guest's, which is `halfway.c`. The newest kernels spare a daemon that may trace all processes."""
+    """Start the container with an init that can block in `execve`, and return its PID.
+
+    The daemon runs without CAP_SYS_PTRACE, because the newest kernels do not block a reader that has it.
+    """
     monkeypatch.setattr(guest.server, "program", ["setpriv", "--bounding-set=-sys_ptrace", *guest.server.program])
     start_next_daemon(guest)
     source = Path(harness.__file__).with_name("halfway.c")
     subprocess.run(["gcc", "-static", "-o", guest.rootfs / "sbin/init", source], check=True)
-    guest.plug(fuse={"type": "unix-char", "source": "/dev/fuse", "path": "/fuse"})  # The host's may be root's alone.
+    # The host's node may be accessible to root only.
+    guest.plug(fuse={"type": "unix-char", "source": "/dev/fuse", "path": "/fuse"})
     return start(guest)
 
 
 @contextmanager
 def halfway(guest: Guest, init: int) -> Iterator[None]:
-    """Keep the block short: `ps` on this host may wait as long."""
+    """Keep init blocked in `execve`. Keep the context short: `ps` on this host may block as well."""
     os.kill(init, signal.SIGUSR1)
     try:
         status = Path(f"/proc/{init}/status")
@@ -40,13 +46,13 @@ def halfway(guest: Guest, init: int) -> Iterator[None]:
         (guest.rootfs / "enough").touch()
 
 
-def test_the_daemon_goes_on_when_somebody_inside_asks_it(guest: Guest, init: int) -> None:
+def test_devlxd_connection_does_not_block_daemon(guest: Guest, init: int) -> None:
     with halfway(guest, init), socket.socket(socket.AF_UNIX) as asking:
         asking.connect(str(guest.server.directory / "devices/evil/devlxd/sock"))
         guest.server.lxc("query", "/1.0", timeout=3)
 
 
-def test_the_daemon_goes_on_when_the_container_is_changed(guest: Guest, init: int) -> None:
+def test_container_update_does_not_block_daemon(guest: Guest, init: int) -> None:
     changed = guest.server.get(guest.url)
     changed["config"]["user.word"] = "new"
     applied = guest.server.directory / "devices/evil/applied"
@@ -56,8 +62,8 @@ def test_the_daemon_goes_on_when_the_container_is_changed(guest: Guest, init: in
         guest.server.lxc("query", "/1.0", timeout=3)
 
 
-def test_the_next_daemon_starts_and_can_end_it(guest: Guest, init: int) -> None:
-    """It looks for containers, and for tools of the one before, among all processes of the host."""
+def test_restarted_daemon_can_stop_container(guest: Guest, init: int) -> None:
+    """At startup the daemon scans all processes for running containers and leftover external commands."""
     with halfway(guest, init):
         start_next_daemon(guest)
         assert "State:\tD" in Path(f"/proc/{init}/status").read_text(), "the daemon has waited for it"

@@ -1,4 +1,4 @@
-"""Root inside a container has its init in states in which /proc says little of it, or what is not so."""
+"""Container root puts its init into states in which /proc gives incomplete or misleading information."""
 
 import os
 import shutil
@@ -20,7 +20,7 @@ from tests.harness.daemons import within
 
 @pytest.fixture
 def init(guest: Guest) -> int:
-    """The pid of the guest's, which is `odd.c`."""
+    """Start the container with a hostile init and return its PID."""
     source = Path(harness.__file__).with_name("odd.c")
     subprocess.run(["gcc", "-static", "-pthread", "-o", guest.rootfs / "sbin/init", source], check=True)
     return start(guest)
@@ -43,22 +43,22 @@ def start_next_daemon(guest: Guest) -> None:
     guest.server.start().wait_ready(20)
 
 
-def test_no_command_runs_among_the_files_of_the_host(guest: Guest, init: int, outside: Outside) -> None:
-    """It was among the processes of the container, whose root got to the host by /proc/PID/root."""
+def test_exec_is_rejected_if_init_has_no_mount_namespace(guest: Guest, init: int, outside: Outside) -> None:
+    """The command would run in the host's file system, which container root could reach by /proc/PID/root."""
     lose_namespaces(init, signal.SIGUSR1)
     done = guest.server.lxc("exec", guest.name, "--", "cat", str(outside.path / "secret"), check=False)
     assert done.stdout == b"" and b"init" in done.stderr
 
 
 @pytest.mark.cgroup("memory")
-def test_an_init_without_its_first_thread_has_a_state(guest: Guest, init: int) -> None:
+def test_state_is_reported_after_init_main_thread_exits(guest: Guest, init: int) -> None:
     lose_namespaces(init, signal.SIGUSR1)
     assert f"PID: {init}" in guest.server.lxc("info", guest.name).stdout.decode()
     assert guest.server.get(f"{guest.url}/state")["memory"]["usage"] > 0
 
 
-def test_a_container_does_not_hide_from_the_next_daemon(guest: Guest, init: int) -> None:
-    """It ran on as one that is stopped. With an interface of the host the daemon looks for its network as well."""
+def test_restarted_daemon_finds_init_whose_main_thread_exited(guest: Guest, init: int) -> None:
+    """Regression: the container was reported as stopped. A physical NIC also requires its network namespace."""
     subprocess.run([*host_of(guest.server).enter, "ip", "link", "add", "lent", "type", "veth"], check=True)
     guest.plug(lent={"type": "nic", "nictype": "physical", "parent": "lent", "name": "lent"})
     lose_namespaces(init, signal.SIGUSR1)
@@ -72,12 +72,12 @@ def test_a_container_does_not_hide_from_the_next_daemon(guest: Guest, init: int)
         raise
 
 
-def test_a_command_leaves_no_child_to_who_serves_other_containers(guest: Guest, init: int, fingerprint: str) -> None:
-    """Nobody took its status, and its container could not end as long as a command of another one ran."""
+def test_exec_leaves_no_child_in_shared_fork_server(guest: Guest, init: int, fingerprint: str) -> None:
+    """An unreaped child would keep its container from stopping while another container's command runs."""
     guest.server.lxc("launch", fingerprint, "other")
     try:
         assert guest.run("exec /sbin/init") == (0, "")
-        for _ in range(4):  # One for each that waits for work.
+        for _ in range(4):  # One for each idle worker.
             guest.server.request("POST", "/1.0/containers/other/exec", {"command": ["sleep", "100"]})
         guest.server.lxc("stop", "--force", guest.name, timeout=15)
     finally:
@@ -86,7 +86,7 @@ def test_a_command_leaves_no_child_to_who_serves_other_containers(guest: Guest, 
 
 @contextmanager
 def ended_afterwards(init: int) -> Iterator[None]:
-    """Kills an init and its monitor, which a daemon that fails the test does not."""
+    """Kill an init and its monitor on exit, in case the daemon under test did not."""
     held = [Process.open(pid) for pid in (init, parent(init)) if pid]
     try:
         yield
@@ -96,7 +96,7 @@ def ended_afterwards(init: int) -> Iterator[None]:
 
 
 def with_twin(guest: Guest, init: int) -> int:
-    """The pid of an init that has made one. That is a race, which ends the container when it is lost."""
+    """Make init create a sibling process and return init's PID. Losing this race stops the container."""
     done = guest.rootfs / "done"
     for _ in range(20):
         os.kill(init, signal.SIGHUP)
@@ -107,8 +107,8 @@ def with_twin(guest: Guest, init: int) -> int:
     pytest.skip("init has lost each race: it needs two processors")
 
 
-def test_no_other_child_of_the_monitor_is_taken_for_init(guest: Guest, init: int, outside: Outside) -> None:
-    """One without an id map had files read and written as the host's root, and a stop ended nothing but it."""
+def test_sibling_process_is_not_mistaken_for_init(guest: Guest, init: int, outside: Outside) -> None:
+    """Regression: a sibling without an ID map gave file access as host root, and a stop killed only it."""
     (outside.path / "secret").chmod(0o600)
     guest.plug(shared={"type": "disk", "source": str(outside.path), "path": "/mnt"})
     init = with_twin(guest, init)
@@ -119,7 +119,7 @@ def test_no_other_child_of_the_monitor_is_taken_for_init(guest: Guest, init: int
         assert Process.open(init) is None
 
 
-def test_an_init_that_has_the_monitor_trace_it_can_be_stopped(guest: Guest, init: int) -> None:
+def test_init_traced_by_monitor_can_be_stopped(guest: Guest, init: int) -> None:
     with ended_afterwards(init):
         os.kill(init, signal.SIGALRM)
         within(10, "it is traced", (guest.rootfs / "done").exists)
@@ -127,8 +127,8 @@ def test_an_init_that_has_the_monitor_trace_it_can_be_stopped(guest: Guest, init
     start(guest)
 
 
-def test_no_process_outlives_a_stop_by_holding_up_the_end_of_init(guest: Guest, init: int) -> None:
-    """With version 2 of control groups all others ran on, in a container that the next daemon took for stopped."""
+def test_no_process_survives_stop_by_delaying_init_exit(guest: Guest, init: int) -> None:
+    """Regression: with cgroup v2, other processes kept running in a container that was reported as stopped."""
     os.kill(init, signal.SIGTERM)
     within(10, "it is held", (guest.rootfs / "done").exists)
     [child] = children(init)
@@ -139,8 +139,8 @@ def test_no_process_outlives_a_stop_by_holding_up_the_end_of_init(guest: Guest, 
 
 
 @pytest.mark.parametrize(("what", "status"), [("signal", 128 + signal.SIGTERM), ("thread", 0)])
-def test_a_command_that_has_the_spawner_trace_it_ends(guest: Guest, init: int, what: str, status: int) -> None:
-    """One with such a thread never did, and neither did its container."""
+def test_command_traced_by_fork_server_exits(guest: Guest, init: int, what: str, status: int) -> None:
+    """Regression: a command with a traced thread never exited, and neither did its container."""
     assert guest.server.lxc("exec", guest.name, "/sbin/init", what, check=False, timeout=15).returncode == status
 
 
@@ -152,11 +152,11 @@ os.execv(sys.argv[1], sys.argv[1:])
 """
 
 
-def test_a_command_has_no_keys_of_others(guest: Guest, init: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It had those of the session in which the daemon was started, and shared them with commands of all containers."""
+def test_exec_does_not_inherit_session_keyring(guest: Guest, init: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise commands in all containers would share the keys of the session that started the daemon."""
     monkeypatch.setattr(guest.server, "program", [sys.executable, "-c", _WITH_KEY, *guest.server.program])
     start_next_daemon(guest)
-    for _ in range(4):  # Some are served by the same child of the spawner.
+    for _ in range(4):  # Some commands are handled by the same fork server worker.
         assert guest.run("/sbin/init key") == (0, "")
 
 
@@ -168,9 +168,11 @@ exec sleep 100
 """
 
 
-def test_no_program_of_the_host_is_init(guest: Guest, outside: Outside) -> None:
-    """liblxc had the host's control groups open, and `..` leads on from there. Root inside got the file by /proc/1/exe,
-    and could write it if it had one of his ids."""
+def test_host_binary_cannot_be_executed_as_init(guest: Guest, outside: Outside) -> None:
+    """liblxc has host cgroup directories open, and `..` leads from there to any host file.
+
+    Container root could then open the binary through /proc/1/exe, and overwrite it if one of its IDs owns it.
+    """
     guest.power("start")
     init = guest.server.get(f"{guest.url}/state")["pid"]
     held = Path(f"/proc/{parent(init)}/fd").iterdir()
@@ -191,7 +193,7 @@ def test_no_program_of_the_host_is_init(guest: Guest, outside: Outside) -> None:
 
 @contextmanager
 def found_at_its_end(guest: Guest) -> Iterator[None]:
-    """The next daemon comes while a hook runs. That stands for ours, which takes a lent interface back."""
+    """Restart the daemon while a stop hook runs. The hook stands in for the one that returns physical NICs."""
     mark = guest.rootfs / "ending"
     hook = f"lxc.hook.stop = timeout 60 sh -c 'touch $0; while test -e $0; do sleep 0.1; done' {mark}"
     guest.server.patch(guest.url, {"config": {"raw.lxc": hook}})
@@ -208,14 +210,14 @@ def found_at_its_end(guest: Guest) -> Iterator[None]:
     within(10, "it has ended", lambda: not (guest.server.directory / "devices/evil/plugged").exists())
 
 
-def test_the_files_of_a_hook_are_not_taken_for_those_of_init(guest: Guest, outside: Outside) -> None:
+def test_stop_hook_root_is_not_mistaken_for_container_root(guest: Guest, outside: Outside) -> None:
     with found_at_its_end(guest):
         assert guest.server.lxc("file", "pull", f"evil{outside.path}/secret", "-", check=False).stdout == b""
     guest.power("start")
 
 
-def test_the_network_of_a_hook_is_not_taken_for_that_of_init(guest: Guest) -> None:
-    """The host lost the interface that had the name of a macvlan inside."""
+def test_stop_hook_network_is_not_mistaken_for_container_network(guest: Guest) -> None:
+    """Regression: the host lost an interface that had the same name as a macvlan in the container."""
     link = [*host_of(guest.server).enter, "ip", "link"]
     for name in ("spare", "uplink"):
         subprocess.run([*link, "add", name, "type", "veth"], check=True)

@@ -1,4 +1,4 @@
-"""A tool that an archive or a stream has taken over, against the walls of its jail."""
+"""Sandbox escapes by an external command that a malicious archive or stream has compromised."""
 
 import ctypes
 import socket
@@ -10,9 +10,9 @@ from lxdnode.drivers import jail
 from lxdnode.drivers.errors import DriverError
 
 _WAYS = {
-    # A copy of /proc that is not read-only, in which it could set the host's core_pattern.
+    # A writable copy of /proc would allow setting the host's core_pattern.
     "open_tree_attr": 'libc.syscall(467, -100, b"/proc", 1, (ctypes.c_uint64 * 4)(0, 1, 0, 0), 32)',
-    # It would be handed each file that anybody opens in the file system of /usr, open for writing.
+    # fanotify would provide a writable descriptor for every file opened on the file system of /usr.
     "fanotify": "libc.fanotify_init(0, os.O_RDWR)",
 }
 
@@ -26,31 +26,33 @@ async def output_of(program: str) -> str:
 
 
 @pytest.mark.parametrize("way", _WAYS)
-async def test_a_tool_gets_no_descriptor_that_leads_out(way: str) -> None:
+async def test_sandbox_denies_syscalls_that_leak_descriptors(way: str) -> None:
     assert await output_of(f"print({_WAYS[way]})") == "-1"
 
 
 @pytest.mark.parametrize("high", [0, 1 << 32])
-async def test_a_tool_gives_no_orders_to_a_file_system(high: int) -> None:
-    """It could freeze or shut down that of /usr. This call only asks for the size of blocks (FIGETBSZ). The kernel
-    ignores the high half of its number."""
+async def test_sandbox_denies_file_system_ioctls(high: int) -> None:
+    """An ioctl could freeze or shut down the file system of /usr.
+
+    The test uses the harmless FIGETBSZ. The kernel ignores the upper 32 bits of the request number.
+    """
     call = f"libc.ioctl(os.open('/usr/bin', 0), ctypes.c_uint64({high} | 2), ctypes.byref(ctypes.c_int()))"
     assert await output_of(f"print({call})") == "-1"
 
 
-async def test_a_tool_holds_no_device_of_the_host() -> None:
-    """It could change the mode of /dev/null."""
+async def test_sandbox_inherits_no_host_device() -> None:
+    """A descriptor of /dev/null would allow changing its mode."""
     async with jail.running("sh", "-c", "! [ -c /proc/self/fd/0 -o -c /proc/self/fd/1 ]", name="a look"):
         pass
 
 
-async def test_a_tool_changes_no_program_of_the_host() -> None:
-    """The first process is bubblewrap's, which has its libraries from mounts of the host. They opened for writing."""
+async def test_sandbox_cannot_write_host_binaries() -> None:
+    """The first process is bubblewrap, whose libraries are mapped from writable host mounts."""
     links = 'glob.glob(b"/proc/*/map_files/*")'
     assert await output_of(f"print([os.readlink(one) for one in {links} if os.access(one, os.W_OK)])") == "[]"
 
 
-async def test_a_tool_has_no_shared_memory_of_the_host() -> None:
+async def test_sandbox_cannot_attach_host_shared_memory() -> None:
     libc = ctypes.CDLL(None)
     memory = libc.shmget(0, 4096, 0o600)
     assert memory >= 0
@@ -60,8 +62,8 @@ async def test_a_tool_has_no_shared_memory_of_the_host() -> None:
         libc.shmctl(memory, 0, None)  # IPC_RMID
 
 
-async def test_a_tool_sends_nothing_to_a_socket_of_the_host() -> None:
-    """One end of a pair can send to any abstract address."""
+async def test_sandbox_cannot_send_to_abstract_sockets() -> None:
+    """One end of a datagram socket pair can send to any abstract address."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as service:
         service.bind("")
         with pytest.raises(DriverError, match="PermissionError"):

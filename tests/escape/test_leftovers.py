@@ -1,4 +1,4 @@
-"""What the host has mounted for a container lies in a directory that goes with it. Root inside disturbs its end."""
+"""Deleting a container's directories must not destroy host files that are still mounted in them."""
 
 import os
 from collections.abc import Awaitable, Callable, Iterator
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def lent(guest: Guest) -> Iterator[dict[str, str]]:
-    """An interface of the host."""
+    """A physical NIC device for a host interface."""
     host = host_of(guest.server).enter
     run(*host, "ip", "link", "add", "below0", "type", "veth", "peer", "name", "below1")
     run(*host, "ip", "link", "add", "link", "below0", "name", "own0", "type", "macvlan", "mode", "bridge")
@@ -26,10 +26,8 @@ def lent(guest: Guest) -> Iterator[dict[str, str]]:
     run(*host, "ip", "link", "del", "below0")
 
 
-def test_an_interface_that_does_not_go_costs_no_files_of_a_disk(
-    guest: Guest, outside: Outside, lent: dict[str, str]
-) -> None:
-    """The disk stayed mounted, and the host's root removed all in it with the container."""
+def test_failed_nic_cleanup_does_not_delete_disk_contents(guest: Guest, outside: Outside, lent: dict[str, str]) -> None:
+    """Regression: the disk stayed mounted, and its files were deleted with the container."""
     macvlan = {"type": "nic", "nictype": "macvlan", "parent": "below0", "name": "mac0"}
     guest.server.patch(guest.url, {"ephemeral": True, "devices": {"own": lent, "mac": macvlan, "data": disk(outside)}})
     guest.power("start")
@@ -42,10 +40,8 @@ def test_an_interface_that_does_not_go_costs_no_files_of_a_disk(
 
 
 @pytest.mark.parametrize("work", [("delete",), ("move", "renamed")])
-def test_mounts_that_have_stayed_are_not_removed_with_their_files(
-    guest: Guest, outside: Outside, work: tuple[str, ...]
-) -> None:
-    """For whatever reason they have: one upon the other, by two starts."""
+def test_leftover_mounts_are_unmounted_before_removal(guest: Guest, outside: Outside, work: tuple[str, ...]) -> None:
+    """Two starts have left two stacked mounts."""
     assert guest.server.process is not None
     place = guest.server.directory / "devices" / guest.name / "disk.data.mnt"
     place.mkdir(parents=True)
@@ -58,10 +54,10 @@ def test_mounts_that_have_stayed_are_not_removed_with_their_files(
 
 
 @pytest.mark.parametrize("work", [tree.remove, tree.prepare_refill])
-async def test_what_is_mounted_in_a_volume_keeps_its_files(
+async def test_files_mounted_in_volume_are_not_deleted(
     tmp_path: Path, outside: Outside, work: Callable[[Path], Awaitable[None]]
 ) -> None:
-    """`find -xdev` does not see a mount of the same file system, and rsync sees none."""
+    """`find -xdev` misses bind mounts of the same file system, and rsync misses all mounts."""
     place, link, empty = tmp_path / "pool/volume/rootfs/mnt", tmp_path / "link", tmp_path / "empty"
     place.mkdir(parents=True)
     empty.mkdir()
@@ -78,10 +74,10 @@ async def test_what_is_mounted_in_a_volume_keeps_its_files(
 
 
 @pytest.mark.parametrize("depth", [1, 40])
-async def test_a_tree_goes_without_what_its_links_name(
+async def test_tree_removal_does_not_follow_symlinks(
     tmp_path: Path, outside: Outside, depth: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One of them comes in the place of a directory, just before that is opened."""
+    """One symlink replaces a directory just before it is opened."""
     bottom, real_open = tmp_path.joinpath("volume", *["d"] * depth), os.open
     (bottom.parent / "swapped").mkdir(parents=True)
     bottom.mkdir()
@@ -100,8 +96,8 @@ async def test_a_tree_goes_without_what_its_links_name(
     assert not (tmp_path / "volume").exists()
 
 
-def test_what_is_mounted_in_a_volume_keeps_its_owners(guest: Guest, outside: Outside) -> None:
-    """The shift of the volume gave them to the container."""
+def test_files_mounted_in_volume_are_not_shifted(guest: Guest, outside: Outside) -> None:
+    """Shifting the volume would give the container ownership of the files."""
     server = guest.server
     server.lxc("storage", "volume", "create", "default", "own")
     guest.plug(data={"type": "disk", "pool": "default", "source": "own", "path": "/srv"})
@@ -118,8 +114,8 @@ def test_what_is_mounted_in_a_volume_keeps_its_owners(guest: Guest, outside: Out
     server.lxc("storage", "volume", "delete", "default", "own")
 
 
-def test_a_directory_that_stays_does_not_end_each_daemon(guest: Guest) -> None:
-    """The deletion is tried again at each start."""
+def test_undeletable_directory_does_not_crash_daemon_at_startup(guest: Guest) -> None:
+    """The deletion is retried at every startup."""
     server = guest.server
     file = server.directory / "devices" / guest.name / "disk.data.mnt/file"
     file.parent.mkdir(parents=True)
@@ -133,8 +129,8 @@ def test_a_directory_that_stays_does_not_end_each_daemon(guest: Guest) -> None:
     within(30, "it has gone", lambda: not file.parent.parent.exists())
 
 
-def test_a_state_directory_behind_a_link_costs_no_files_of_a_disk(guest: Guest, outside: Outside) -> None:
-    """The kernel lists mounts by their real paths, so none was found there. The server stays so: this is last."""
+def test_mounts_are_found_under_symlinked_state_directory(guest: Guest, outside: Outside) -> None:
+    """The kernel lists mounts by their real paths. The server's directory stays a symlink after this test."""
     server, real = guest.server, guest.server.directory.with_name("real")
     server.stop()
     server.directory.symlink_to(server.directory.rename(real))
@@ -151,8 +147,8 @@ def disk(outside: Outside) -> dict[str, str]:
     return {"type": "disk", "source": str(outside.path), "path": "/mnt"}
 
 
-def test_the_notes_are_roots_again_after_a_daemon_has_died_in_a_start(guest: Guest) -> None:
-    """Their directory stayed with ids that root in other containers has too."""
+def test_device_directory_owner_is_reset_after_crash_during_start(guest: Guest) -> None:
+    """Otherwise the directory stays owned by IDs that root in other containers also has."""
     server = guest.server
     assert server.process
     server.patch(

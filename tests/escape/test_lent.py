@@ -1,4 +1,4 @@
-"""An interface of the host that a container has had comes back as it was, and nothing comes in its place."""
+"""A physical NIC returns to the host unchanged, and no forged interface returns in its place."""
 
 import json
 import os
@@ -21,7 +21,7 @@ _SPOIL = "ip link set phys0 arp off promisc on allmulticast on multicast off gro
 
 @pytest.fixture
 def before(guest: Guest) -> Iterator[dict[str, Any]]:
-    """The interfaces of the host, with `own0` and `own1` to lend."""
+    """Create `own0` and `own1` for passthrough, and yield the state of the host's interfaces."""
     there = _links(guest)
     for one in "01":
         _host(guest, f"ip link add own{one} type veth peer name far{one}")
@@ -48,7 +48,7 @@ def _inside(guest: Guest, script: str) -> str:
 
 
 def _links(guest: Guest) -> dict[str, Any]:
-    """Without what the kernel works out by itself, and without bridges, which change with their ports."""
+    """Return the host's interfaces, without derived flags and without bridges, which change with their ports."""
     keys = ("address", "mtu", "group", "ifalias", "altnames", "txqlen")
     return {
         one["ifname"]: ({key: one.get(key) for key in keys}, set(one["flags"]) - {"NO-CARRIER", "M-DOWN"})
@@ -63,7 +63,7 @@ def _number(guest: Guest, name: str) -> str:
 
 @contextmanager
 def _hideout(guest: Guest) -> Iterator[int]:
-    """A process in a network that root inside has made."""
+    """Yield the PID of a process in a network namespace that container root created."""
     keep = [*_enter(_init(guest)), "unshare", "--net", "sh", "-c", "echo; exec cat"]
     with subprocess.Popen(keep, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as keeper:
         assert keeper.stdout is not None and keeper.stdout.readline()
@@ -71,8 +71,8 @@ def _hideout(guest: Guest) -> Iterator[int]:
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_a_false_one_of_the_same_kind_does_not_come(guest: Guest, before: dict[str, Any], is_removed: bool) -> None:
-    """liblxc brought whatever had the number of the host's, also long after the nic was removed."""
+def test_forged_interface_of_same_kind_is_not_returned(guest: Guest, before: dict[str, Any], is_removed: bool) -> None:
+    """liblxc returns whichever interface has the NIC's index, even long after the device was removed."""
     guest.plug(own=NIC)
     guest.power("start")
     number = _number(guest, "phys0")
@@ -85,8 +85,8 @@ def test_a_false_one_of_the_same_kind_does_not_come(guest: Guest, before: dict[s
         assert _links(guest) == {name: link for name, link in before.items() if name not in gone}
 
 
-def test_nor_does_one_that_is_like_it_in_all(guest: Guest, before: dict[str, Any]) -> None:
-    """Some kinds have no peer and stand upon nothing. The daemon itself took such a one."""
+def test_indistinguishable_forged_interface_is_not_returned(guest: Guest, before: dict[str, Any]) -> None:
+    """Some interface kinds have neither a peer nor a parent by which to recognize them."""
     _host(guest, "ip link add plain0 type ifb")
     guest.power("start")
     guest.plug(own=NIC | {"parent": "plain0"})
@@ -96,7 +96,7 @@ def test_nor_does_one_that_is_like_it_in_all(guest: Guest, before: dict[str, Any
 
 
 @pytest.mark.parametrize("way", ["stop", "removal"])
-def test_settings_come_back_as_they_were(guest: Guest, before: dict[str, Any], way: str) -> None:
+def test_nic_settings_are_restored(guest: Guest, before: dict[str, Any], way: str) -> None:
     guest.plug(own=NIC, other=NIC | {"parent": "own1", "name": "phys1"})
     guest.power("start")
     _inside(guest, f"{_SPOIL}; ip link property del dev phys0 altname second0")
@@ -105,7 +105,7 @@ def test_settings_come_back_as_they_were(guest: Guest, before: dict[str, Any], w
     assert _links(guest).items() >= before.items()
 
 
-def test_two_do_not_come_back_under_each_others_names(guest: Guest, before: dict[str, Any]) -> None:
+def test_nics_with_swapped_indexes_keep_their_names(guest: Guest, before: dict[str, Any]) -> None:
     guest.plug(own=NIC, other=NIC | {"parent": "own1", "name": "phys1"})
     guest.power("start")
     swapped = {"phys0": _number(guest, "phys1"), "phys1": _number(guest, "phys0")}
@@ -119,8 +119,8 @@ def test_two_do_not_come_back_under_each_others_names(guest: Guest, before: dict
 
 
 @pytest.mark.parametrize("way", ["stop", "removal"])
-def test_it_comes_back_under_its_number(guest: Guest, before: dict[str, Any], way: str) -> None:
-    """Rules of nftables with `iif` know it by that: under another one it came past the firewall of the host."""
+def test_nic_returns_with_original_index(guest: Guest, before: dict[str, Any], way: str) -> None:
+    """nftables `iif` rules match by index, so a different index would bypass the host's firewall."""
     number = _host(guest, "ip -o link show own0").partition(":")[0]
     guest.plug(own=NIC)
     guest.power("start")
@@ -131,7 +131,7 @@ def test_it_comes_back_under_its_number(guest: Guest, before: dict[str, Any], wa
     assert _host(guest, "ip -o link show own0").partition(":")[0] == number
 
 
-def test_it_comes_back_though_its_number_is_taken(guest: Guest, before: dict[str, Any]) -> None:
+def test_nic_returns_if_its_index_is_taken(guest: Guest, before: dict[str, Any]) -> None:
     number = _host(guest, "ip -o link show own0").partition(":")[0]
     guest.plug(own=NIC)
     guest.power("start")
@@ -141,7 +141,7 @@ def test_it_comes_back_though_its_number_is_taken(guest: Guest, before: dict[str
     assert _links(guest) == before
 
 
-def test_a_parent_may_be_given_by_a_further_name(guest: Guest, before: dict[str, Any]) -> None:
+def test_parent_can_be_an_altname(guest: Guest, before: dict[str, Any]) -> None:
     guest.plug(own=NIC | {"parent": "second0"})
     guest.power("start")
     guest.power("stop")
@@ -149,8 +149,8 @@ def test_a_parent_may_be_given_by_a_further_name(guest: Guest, before: dict[str,
 
 
 @pytest.mark.parametrize("is_plugged", [False, True])
-def test_it_comes_back_without_a_daemon(guest: Guest, before: dict[str, Any], is_plugged: bool) -> None:
-    """The kernel would destroy it with the container's network."""
+def test_nic_returns_while_daemon_is_down(guest: Guest, before: dict[str, Any], is_plugged: bool) -> None:
+    """Otherwise the kernel would destroy the interface with the container's network namespace."""
     if is_plugged:
         guest.power("start")
     guest.plug(own=NIC)
@@ -166,8 +166,8 @@ def test_it_comes_back_without_a_daemon(guest: Guest, before: dict[str, Any], is
         guest.server.start().wait_ready()
 
 
-def test_it_comes_back_without_a_monitor(guest: Guest, before: dict[str, Any]) -> None:
-    """No hook runs then."""
+def test_nic_returns_after_monitor_is_killed(guest: Guest, before: dict[str, Any]) -> None:
+    """No stop hook runs in this case."""
     guest.plug(own=NIC)
     guest.power("start")
     _inside(guest, _SPOIL)
@@ -175,7 +175,7 @@ def test_it_comes_back_without_a_monitor(guest: Guest, before: dict[str, Any]) -
     within(10, "it is as it was", lambda: _links(guest) == before)
 
 
-def test_it_comes_back_from_a_start_that_fails(guest: Guest, before: dict[str, Any]) -> None:
+def test_nic_returns_after_failed_start(guest: Guest, before: dict[str, Any]) -> None:
     guest.server.patch(guest.url, {"config": {"raw.lxc": "lxc.hook.start-host = /bin/false"}, "devices": {"own": NIC}})
     with pytest.raises(ApiError):
         guest.power("start")
@@ -183,8 +183,8 @@ def test_it_comes_back_from_a_start_that_fails(guest: Guest, before: dict[str, A
     within(10, "nothing else has stayed", lambda: _links(guest) == before)
 
 
-def test_liblxc_sets_it_up_at_each_start(guest: Guest, before: dict[str, Any]) -> None:
-    """With the addresses in `raw.lxc`, also after a reboot from inside."""
+def test_liblxc_configures_nic_at_every_start(guest: Guest, before: dict[str, Any]) -> None:
+    """Addresses in `raw.lxc` apply, also after a reboot from inside the container."""
     devices = {"eth0": {"type": "none"}, "own": NIC | {"hwaddr": "00:16:3e:00:00:99", "mtu": "1400"}}
     guest.server.patch(guest.url, {"config": {"raw.lxc": "lxc.net.0.ipv4.address = 192.0.2.7/24"}, "devices": devices})
     guest.power("start")
@@ -198,8 +198,8 @@ def test_liblxc_sets_it_up_at_each_start(guest: Guest, before: dict[str, Any]) -
     assert _links(guest) == before
 
 
-def test_it_comes_back_by_the_notes_of_a_former_release(guest: Guest, before: dict[str, Any]) -> None:
-    """They have no token."""
+def test_nic_returns_with_state_files_of_earlier_release(guest: Guest, before: dict[str, Any]) -> None:
+    """Those state files have no token."""
     guest.power("start")
     guest.plug(own=NIC | {"mtu": "1300"})
     guest.server.kill()

@@ -1,4 +1,4 @@
-"""Root inside a container gives further names to an interface of the host that it has. The kernel lets them stay."""
+"""Container root adds alternative names to a physical NIC. The kernel keeps them when the NIC returns."""
 
 import subprocess
 from collections.abc import Iterator
@@ -10,12 +10,12 @@ from tests.escape.conftest import Guest
 from tests.harness.namespaces import run
 
 _NAMES = [b"taken0", b"\xff", *(b"%0120d" % number for number in range(450))]
-"""With so many the kernel ends a list of interfaces before this one, and tells nobody who does not ask."""
+"""With this many names, the kernel silently truncates a link dump at this interface."""
 
 
 @pytest.fixture
 def lent(guest: Guest) -> Iterator[None]:
-    """The container runs with `own0`, which the host also calls `second0`, and has added its names."""
+    """Run the container with `own0` (altname `second0`) and add `_NAMES` to the NIC from inside."""
     ip = [*host_of(guest.server).enter, "ip", "link"]
     run(*ip, "add", "own0", "type", "veth", "peer", "name", "own1")
     run(*ip, "property", "add", "dev", "own0", "altname", "second0")
@@ -31,7 +31,7 @@ def lent(guest: Guest) -> Iterator[None]:
 
 @pytest.mark.usefixtures("lent")
 @pytest.mark.parametrize("way", ["stop", "removal"])
-def test_an_interface_comes_back_with_its_own_names_alone(guest: Guest, way: str) -> None:
+def test_nic_returns_with_only_its_original_altnames(guest: Guest, way: str) -> None:
     guest.power("stop") if way == "stop" else guest.plug(own={"type": "none"})
     assert {"/1.0/networks/own0", "/1.0/networks/later0"} <= set(guest.server.get("/1.0/networks"))
     words = run(*host_of(guest.server).enter, "ip", "link", "show", "own0").split()
@@ -39,16 +39,16 @@ def test_an_interface_comes_back_with_its_own_names_alone(guest: Guest, way: str
 
 
 @pytest.mark.usefixtures("lent")
-def test_its_name_on_the_host_among_them_hides_it_from_nobody(guest: Guest) -> None:
-    """liblxc cannot give it that name then, and leaves it under one that it has drawn."""
+def test_nic_returns_if_its_host_name_is_an_altname(guest: Guest) -> None:
+    """liblxc then cannot restore the name and leaves the NIC under a random one."""
     run(*_inside(guest), "ip", "link", "property", "add", "dev", "phys0", "altname", "own0")
     guest.power("stop")
     words = run(*host_of(guest.server).enter, "ip", "link", "show", "own0").split()
     assert (words[1], words[words.index("altname") :]) == ("own0@own1:", ["altname", "second0"])
 
 
-def test_nor_does_that_name_hide_a_false_interface(guest: Guest) -> None:
-    """It would answer to the name of the host's, for the next container too."""
+def test_forged_interface_with_host_name_as_altname_is_not_returned(guest: Guest) -> None:
+    """The forged interface would be found under the real NIC's name, also for the next container."""
     ip = [*host_of(guest.server).enter, "ip", "link"]
     run(*ip, "add", "below0", "type", "veth", "peer", "name", "below1")
     run(*ip, "add", "link", "below0", "name", "own0", "type", "macvlan", "mode", "bridge")
@@ -69,8 +69,8 @@ def test_nor_does_that_name_hide_a_false_interface(guest: Guest) -> None:
 
 
 @pytest.mark.parametrize("is_false", [False, True])
-def test_nor_does_that_name_on_a_second_interface(guest: Guest, is_false: bool) -> None:
-    """The first one cannot get it then, and is called nothing that the host knows."""
+def test_nic_returns_if_another_nic_has_its_name_as_altname(guest: Guest, is_false: bool) -> None:
+    """The first NIC then cannot get its name back and has no name that the host knows."""
     ip = [*host_of(guest.server).enter, "ip", "link"]
     run(*ip, "add", "below0", "type", "veth", "peer", "name", "below1")
     for one in "01":
@@ -92,8 +92,8 @@ def test_nor_does_that_name_on_a_second_interface(guest: Guest, is_false: bool) 
 
 
 @pytest.mark.usefixtures("lent")
-def test_a_false_interface_does_not_keep_the_true_one_from_its_name(guest: Guest) -> None:
-    """liblxc brings the false one first, by its number. The true one stayed as root inside had called it."""
+def test_nic_regains_its_name_despite_forged_interface(guest: Guest) -> None:
+    """liblxc returns the forged interface first, by index, so the real one would keep its container name."""
     inside, init = _inside(guest), str(guest.server.get(f"{guest.url}/state")["pid"])
     number = run(*inside, "sh", "-c", "ip -o link show phys0 | cut -d: -f1").strip()
     keep = [*inside, "unshare", "--net", "sh", "-c", "echo; exec cat"]

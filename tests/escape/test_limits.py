@@ -1,4 +1,4 @@
-"""Root inside a container against the disks of the host: whoever fills one holds up all others on it."""
+"""Container root tries to fill the host's disks or to slow down the daemon."""
 
 import shutil
 import subprocess
@@ -22,12 +22,12 @@ upgrade = f"Host: x\\r\\nConnection: Upgrade\\r\\nUpgrade: websocket\\r\\n{key}"
 own.sendall(f"GET /1.0/events HTTP/1.1\\r\\n{upgrade}\\r\\n\\r\\n".encode())
 time.sleep(0.3)
 """
-"""Asks for events, and goes before it has read the answer."""
+"""Script that requests events and disconnects without reading the response."""
 
 
 @pytest.fixture
 def limited(server: Daemon, fingerprint: str) -> Iterator[Guest]:
-    """A container that runs, with a volume beside its root: both on btrfs, and limited to `SIZE`."""
+    """A running container with a root volume and a custom volume, both on btrfs and limited to `SIZE`."""
     server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
     server.lxc("storage", "volume", "create", "fast", "data", f"size={SIZE}")
     server.lxc("init", fingerprint, "greedy", "--storage", "fast")
@@ -42,7 +42,7 @@ def limited(server: Daemon, fingerprint: str) -> Iterator[Guest]:
 
 
 def _bring(guest: Guest, *programs: str) -> None:
-    """Gives it programs of the host, as `/tools/NAME`."""
+    """Copy host programs into the container as `/tools/NAME`."""
     for program in programs:
         path = shutil.which(program)
         assert path is not None
@@ -56,7 +56,7 @@ def _bring(guest: Guest, *programs: str) -> None:
         guest.server.ask("POST", f"{guest.url}/files?path=/tools/{program}", script.encode(), {"X-LXD-mode": "0755"})
 
 
-def test_what_two_volumes_share_counts_in_both(limited: Guest) -> None:
+def test_reflinked_data_counts_toward_both_quotas(limited: Guest) -> None:
     assert limited.run("mkdir -p /tools/lib")[0] == 0
     _bring(limited, "cp")
     script = """
@@ -67,7 +67,7 @@ def test_what_two_volumes_share_counts_in_both(limited: Guest) -> None:
     assert int(limited.run("du -sk /data")[1].split()[0]) << 10 <= SIZE
 
 
-def test_a_subvolume_is_no_way_around_the_limit(limited: Guest) -> None:
+def test_subvolume_cannot_bypass_quota(limited: Guest) -> None:
     assert limited.run("mkdir -p /tools/lib")[0] == 0
     _bring(limited, "btrfs")
     for command in ("subvolume create /root/more", "subvolume snapshot /data /data/more"):
@@ -75,7 +75,7 @@ def test_a_subvolume_is_no_way_around_the_limit(limited: Guest) -> None:
         assert status and "Inappropriate ioctl" in shown
 
 
-def test_who_breaks_off_connections_fills_no_log(guest: Guest) -> None:
+def test_aborted_devlxd_connection_is_not_logged(guest: Guest) -> None:
     guest.power("start")
     init = Path(f"/proc/{guest.server.get(f'{guest.url}/state')['pid']}")
     root, folder = init.stat().st_uid, init / "root/dev/lxd"
@@ -83,24 +83,24 @@ def test_who_breaks_off_connections_fills_no_log(guest: Guest) -> None:
         ["/usr/bin/python3", "-c", LISTENER, "sock"], user=root, group=root, extra_groups=[], cwd=folder, check=True
     )
     time.sleep(0.5)
-    assert "request of a container failed" not in guest.server.output()
+    assert "devlxd request failed" not in guest.server.output()
 
 
-def test_a_host_name_that_is_none_fills_no_log(guest: Guest) -> None:
-    """Each such request left a traceback of two kilobytes."""
+def test_invalid_devlxd_host_header_is_not_logged(guest: Guest) -> None:
+    """Regression: each such request logged a 2 kB traceback."""
     guest.power("start")
     pid = guest.server.get(f"{guest.url}/state")["pid"]
     head = b"GET /1.0/events HTTP/1.1\r\nHost: xn--\r\nUpgrade: websocket\r\n\r\n"
     assert inside.send(pid, Path(f"/proc/{pid}").stat().st_uid, head).startswith(b"HTTP/1.1 400")
-    assert "request of a container failed" not in guest.server.output()
+    assert "devlxd request failed" not in guest.server.output()
 
 
-def test_who_has_many_addresses_holds_up_no_list_of_containers(guest: Guest) -> None:
-    """Its root adds some hundred thousand in seconds, and each list took seconds then."""
+def test_number_of_reported_addresses_is_limited(guest: Guest) -> None:
+    """Container root can add 100,000 addresses in seconds, which would slow down every container listing."""
     guest.power("start")
     numbers = [f"addr add 10.1.{number >> 8}.{number & 255}/32 dev lo" for number in range(10_000)]
     pid = guest.server.get(f"{guest.url}/state")["pid"]
-    words = ["nsenter", f"--net=/proc/{pid}/ns/net", "ip", "-batch", "-"]  # As its root can by a program of its own.
+    words = ["nsenter", f"--net=/proc/{pid}/ns/net", "ip", "-batch", "-"]  # Container root can do the same.
     subprocess.run(words, input="\n".join(numbers), text=True, check=True)
     found = guest.server.get(f"{guest.url}/state")["network"]
     assert "eth0" in found and 1 < len(found["lo"]["addresses"]) < 5000

@@ -1,4 +1,4 @@
-"""The network of a container outlives it while a connection lingers there, and root inside says for how long."""
+"""A lingering connection keeps a network namespace alive after a stop, for as long as container root wants."""
 
 import os
 import signal
@@ -19,12 +19,12 @@ listener = socket.create_server(("127.0.0.1", 0))
 near, (far, _) = socket.create_connection(listener.getsockname()), listener.accept()
 subprocess.run("ip link set lo down".split(), check=True)
 """
-"""Neither end hears of the other's close, so both try for some minutes."""
+"""Neither end receives the other's FIN, so both retransmit for several minutes."""
 
 
 @pytest.mark.parametrize("has_daemon", [True, False])
-def test_a_nic_that_was_plugged_leaves_its_bridge_at_the_end(guest: Guest, has_daemon: bool) -> None:
-    """liblxc does not know it. It stayed without its filter, and answered under any address that root had set."""
+def test_hotplugged_nic_leaves_bridge_on_stop(guest: Guest, has_daemon: bool) -> None:
+    """liblxc does not know the NIC. Left on the bridge without its filter, it could answer for any address."""
 
     def ports() -> list[str]:
         return run(*host_of(guest.server).enter, *"ip -o link show master lxdbr0".split()).splitlines()

@@ -1,4 +1,4 @@
-"""A server that was removed is asked for the store by a member that has lost its own, and knows nothing of that."""
+"""A member that lost its database asks a removed server for a copy, unaware of the removal."""
 
 import shutil
 import subprocess
@@ -58,13 +58,13 @@ cli.main()
 """
 
 
-def test_it_does_not_use_up_the_time_in_which_the_others_can_contradict(cluster: Cluster) -> None:
-    """Its answer would take longer to decode than they are waited for."""
+def test_huge_forged_response_does_not_crowd_out_honest_members(cluster: Cluster) -> None:
+    """Decoding the response would take longer than the timeout for the other members' responses."""
     _lie_in_vain(cluster, _BUSY, ballast=3 << 20)
 
 
-def test_it_is_contradicted_by_a_member_whose_majority_is_slow(cluster: Cluster) -> None:
-    """That one commits changes, and has no read confirmed in time."""
+def test_forged_database_is_rejected_when_quorum_is_slow(cluster: Cluster) -> None:
+    """The honest member can commit changes but cannot confirm a read in time."""
     _lie_in_vain(cluster, _FAR, ballast=0)
 
 
@@ -82,7 +82,9 @@ def _lie_in_vain(cluster: Cluster, honest_program: str, *, ballast: int) -> None
         try:
             assert liar.stdout is not None and liar.stdout.readline()
             away.start()
-            within(90, "it believes one", lambda: liar.poll() is not None or "whole again" in away.output())
+            within(
+                90, "it believes one", lambda: liar.poll() is not None or "resynchronization complete" in away.output()
+            )
             assert liar.poll() is None, "it has come for the forged store"
         finally:
             liar.kill()

@@ -1,5 +1,4 @@
-"""liblxc takes the volume of a container for a directory of its own, and whoever gives an image, a backup or a stream
-chooses what lies there beside the root file system."""
+"""liblxc treats a container's volume as its own directory, but images, backups and streams control its files."""
 
 import tarfile
 from collections.abc import Iterator
@@ -22,21 +21,21 @@ def given(server: Daemon) -> Iterator[Guest]:
 
 
 def make(guest: Guest, folder: Path, planted: tuple[tarfile.TarInfo, bytes]) -> None:
-    """Makes it of an image that has one more file beside its metadata."""
+    """Create the container from an image with one extra file next to its metadata."""
     metadata = tarball([member("metadata.yaml", content=METADATA), planted])
     launch(guest.server, folder, guest.name, metadata, split(assemble(find_busybox()))[1])
 
 
-def test_an_image_brings_no_configuration_of_lxc(given: Guest, outside: Outside, tmp_path: Path) -> None:
-    """Its hook ran as root of the host."""
+def test_lxc_config_file_in_image_is_ignored(given: Guest, outside: Outside, tmp_path: Path) -> None:
+    """Regression: a hook in that file ran as host root."""
     make(given, tmp_path, member("config", content=f"lxc.hook.pre-start = sh -c 'id > {outside.path}/evil'\n".encode()))
     given.power("start")
     assert given.run("true") == (0, "")
     assert outside.is_untouched()
 
 
-def test_lxc_opens_no_link_that_an_image_brings(given: Guest, outside: Outside, tmp_path: Path) -> None:
-    """It opened what that led to for writing, and took it for the mark of a container that is half made."""
+def test_liblxc_does_not_follow_partial_symlink_in_image(given: Guest, outside: Outside, tmp_path: Path) -> None:
+    """liblxc would open the target for writing and treat it as the marker of an incomplete container."""
     make(given, tmp_path, member("partial", link=str(outside.path / "secret")))
     given.power("start")
     assert outside.is_untouched()

@@ -1,5 +1,7 @@
-"""Whether the kernel maps the owners of a file system is remembered. A wrong no gives containers plain mounts of btrfs,
-shifts their files, and keeps them from sharing volumes."""
+"""The cached probe for ID-mapped mount support must not give a false negative.
+
+A false negative gives containers plain btrfs mounts, shifts their files and prevents volume sharing.
+"""
 
 import sys
 from pathlib import Path
@@ -38,16 +40,16 @@ print(can_map(place))
 
 
 def answers(program: str, *words: str) -> list[str]:
-    """In a user namespace, which has limits of its own."""
+    """Run a program in a user namespace, which has its own limits, and return the words that it prints."""
     return run("unshare", "--map-root-user", "--mount", sys.executable, "-c", _BEGIN + program, *words).split()
 
 
 @pytest.mark.parametrize("kind", ["user", "mnt"])
-def test_namespaces_that_are_used_up_are_no_answer(tmp_path: Path, kind: str) -> None:
-    """Root in any container can use up those of the host for a moment."""
+def test_probe_failure_from_namespace_limit_is_not_cached(tmp_path: Path, kind: str) -> None:
+    """Root in any container can briefly exhaust the host's namespaces."""
     assert answers(_USED_UP, str(tmp_path), kind) == ["unknown", "True"]
 
 
-def test_the_answer_does_not_pass_to_a_file_system_that_gets_the_same_number(tmp_path: Path) -> None:
-    """Subvolumes of btrfs, datasets of ZFS and others without a disk take the first one that is free."""
+def test_cached_result_does_not_apply_to_reused_device_number(tmp_path: Path) -> None:
+    """btrfs subvolumes, ZFS datasets and other anonymous devices take the first free number."""
     assert answers(_REPLACED, str(tmp_path)) == ["False", "True"]

@@ -1,4 +1,4 @@
-"""Root in a container behind the host's NAT sends from a port of the host, to get what others send there."""
+"""Container root behind the host's NAT sends from a host service's port to intercept that service's traffic."""
 
 import subprocess
 from collections.abc import Iterator
@@ -50,11 +50,11 @@ _SILENT = "table ip silent { chain in { type filter hook input priority 0; tcp d
 
 @pytest.fixture
 def neighbour(guest: Guest) -> list[str]:
-    """What goes before a command of another machine, at 10.96.0.2. The guest runs, and reaches it."""
+    """Start the container and return the command prefix for another machine, reachable at 10.96.0.2."""
     guest.power("start")
     within(20, "it has a router by DHCP", lambda: "default" in guest.run("ip route")[1])
     enter = Switch(PREFIX + "s", "10.96.0").up(2)[1].enter
-    run(*inside(guest), "import socket; socket.socket().connect_ex(('10.96.0.2', 1))")  # All know their neighbours.
+    run(*inside(guest), "import socket; socket.socket().connect_ex(('10.96.0.2', 1))")  # Fill the ARP caches.
     return enter
 
 
@@ -67,10 +67,10 @@ def _waiting(*command: str) -> Iterator[subprocess.Popen[str]]:
 
 
 @pytest.mark.parametrize(("port", "heard"), [("4711", ("marker", "")), ("44711", ("", "marker"))])
-def test_datagrams_for_a_service_stay_the_hosts(
+def test_container_cannot_intercept_udp_to_host_service(
     guest: Guest, neighbour: list[str], port: str, heard: tuple[str, str]
 ) -> None:
-    """What comes to a high port is an answer."""
+    """A datagram to a high port is treated as a reply."""
     host = host_of(guest.server)
     with (
         _waiting(*host.enter, *_PYTHON, _LISTEN, port) as service,
@@ -80,16 +80,16 @@ def test_datagrams_for_a_service_stay_the_hosts(
         assert (service.communicate()[0], thief.communicate()[0]) == heard
 
 
-def test_a_client_reaches_the_daemon(guest: Guest, neighbour: list[str]) -> None:
-    """Root inside has ways of its own to keep the client from refusing his call, such as a short time to live."""
+def test_container_cannot_intercept_api_connection(guest: Guest, neighbour: list[str]) -> None:
+    """Container root can keep the client from resetting its connection attempt, for example with a low TTL."""
     run(*neighbour, "nft", _SILENT)
     ask = ("curl", "--silent", "--insecure", "--noproxy", "*", "--max-time", "5", "--local-port", "40000")
     with _waiting(*inside(guest), _CALL, "10.96.0.2"):
         assert "api_version" in run(*neighbour, *ask, f"https://{guest.server.address}/1.0", check=False)
 
 
-def test_a_header_before_the_datagram_keeps_no_low_port(guest: Guest, neighbour: list[str]) -> None:
-    """The kernel's table of connections looks past an authentication header, and `meta l4proto` does not."""
+def test_ipv6_authentication_header_does_not_bypass_port_remapping(guest: Guest, neighbour: list[str]) -> None:
+    """conntrack skips an authentication header, but `meta l4proto` does not."""
     host = host_of(guest.server)
     guest.server.patch("/1.0/networks/lxdbr0", {"config": {"ipv6.address": "fd95::1/64", "ipv6.nat": "true"}})
     for enter, address in ((host.enter, "fd96::1"), (neighbour, "fd96::2"), (inside(guest)[:-2], "fd95::2")):
@@ -106,8 +106,8 @@ def test_a_header_before_the_datagram_keeps_no_low_port(guest: Guest, neighbour:
         assert (service.communicate()[0], thief.communicate()[0]) == ("marker", "")
 
 
-def test_what_stays_in_the_network_keeps_its_port(guest: Guest, neighbour: list[str]) -> None:
-    """Clients of DHCP and mDNS look at the port from which a broadcast comes."""
+def test_traffic_within_network_keeps_source_port(guest: Guest, neighbour: list[str]) -> None:
+    """DHCP and mDNS clients check the source port of a broadcast."""
     send = _SEND.replace("40000))", "4712)); own.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b'lxdbr0')")
     listen = _LISTEN.replace("own.recv(99).decode()", "own.recvfrom(99)[1][1]")
     with _waiting(*inside(guest), listen, "4711") as client:

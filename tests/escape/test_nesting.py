@@ -1,4 +1,4 @@
-"""Whoever makes an optimized backup says which subvolumes lie in the container, and where."""
+"""The author of an optimized backup controls which btrfs subvolumes the container has, and where."""
 
 import json
 import os
@@ -22,7 +22,7 @@ NUMBER, SIZE = struct.pack("<Q", 9), 30 << 20
 
 @pytest.fixture
 def fast(server: Daemon) -> Iterator[Path]:
-    """Where a pool on btrfs is. No subvolume is left there when the container `thief` has gone."""
+    """The path of a btrfs pool. Teardown deletes the container `thief` and checks for leaked subvolumes."""
     server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
     yield (top := server.mounted / "storage-pools/fast")
     server.lxc("delete", "--force", "thief", check=False)
@@ -32,7 +32,7 @@ def fast(server: Daemon) -> Iterator[Path]:
 
 
 def bring(server: Daemon, whole: bytes, *paths: str, snapshot: str = "") -> None:
-    """Imports a container with a read-only subvolume at each path, in which a file `evil` lies."""
+    """Import a container that has, at each path, a read-only subvolume with a file named `evil`."""
     header = {"subvolumes": [{"path": path, "snapshot": snapshot, "readonly": True} for path in paths]}
     names = {archive.stream_of(snapshot, path).removeprefix("backup/") for path in paths}
     files = [(name, stream(command(MKFILE, _15=b"evil", _3=NUMBER))) for name in names]
@@ -41,19 +41,19 @@ def bring(server: Daemon, whole: bytes, *paths: str, snapshot: str = "") -> None
 
 
 @pytest.mark.usefixtures("fast")
-def test_a_path_in_the_header_leads_down_from_the_top(server: Daemon, outside: Outside) -> None:
+def test_subvolume_path_traversal_is_rejected(server: Daemon, outside: Outside) -> None:
     up = "/" + "../" * 20 + str(outside.path)
     for path in (f"{up}/new", "/rootfs/..", "", "rootfs/a", "//a", "/a\0b", "/a" * 100_000):
-        with pytest.raises(ApiError, match="No subvolume can lie at"):
+        with pytest.raises(ApiError, match="Invalid subvolume path"):
             bring(server, stream(), path)
-    with pytest.raises(ApiError, match="No subvolume can lie at"):
+    with pytest.raises(ApiError, match="Invalid subvolume path"):
         bring(server, stream(), "/rootfs/a", snapshot="../other")
-    with pytest.raises(ApiError, match="names one of its streams twice"):
+    with pytest.raises(ApiError, match="lists the same send stream twice"):
         bring(server, stream(), *["/rootfs/a"] * 5000)
     assert outside.is_untouched()
 
 
-def test_a_link_takes_no_subvolume_out_of_its_volume(server: Daemon, fast: Path, outside: Outside) -> None:
+def test_subvolume_cannot_escape_volume_through_symlink(server: Daemon, fast: Path, outside: Outside) -> None:
     server.lxc("storage", "volume", "create", "fast", "victim")
     victim = fast / "custom/default_victim"
     (victim / "empty").mkdir()
@@ -61,7 +61,7 @@ def test_a_link_takes_no_subvolume_out_of_its_volume(server: Daemon, fast: Path,
     for target in (str(outside.path), inside, "../../../../custom/default_victim"):
         whole = stream(command(SYMLINK, _15=b"out", _3=NUMBER, _17=target.encode()))
         for path in ("/out", "/out/new", "/out/empty", "/" + "x" * 300):
-            with pytest.raises(ApiError, match="cannot be put into"):
+            with pytest.raises(ApiError, match="Failed to insert a nested btrfs subvolume"):
                 bring(server, whole, path)
     assert outside.is_untouched()
     assert list(victim.rglob("*")) == [victim / "empty"] and not subvolumes.has_others(victim)
@@ -69,8 +69,8 @@ def test_a_link_takes_no_subvolume_out_of_its_volume(server: Daemon, fast: Path,
 
 
 @pytest.mark.usefixtures("fast")
-def test_a_name_that_is_no_text_does_not_end_the_daemon(server: Daemon, tmp_path: Path) -> None:
-    """It is in the error of the operation, which the client hears of by an event."""
+def test_non_utf8_subvolume_name_does_not_crash_daemon(server: Daemon, tmp_path: Path) -> None:
+    """The name appears in the operation's error, which is sent to the client in an event."""
     header = json.dumps({"subvolumes": [{"path": "/no/where"}]}).encode()
     files = [("container_no-where.bin", stream()), ("optimized_header.yaml", header)]
     (tmp_path / "backup").write_bytes(backup(stream(name=b"no\xfftext"), files))
@@ -78,19 +78,19 @@ def test_a_name_that_is_no_text_does_not_end_the_daemon(server: Daemon, tmp_path
     assert server.get("/1.0/containers") == []
 
 
-def test_what_the_daemon_removes_from_a_volume_goes_also_as_a_subvolume(server: Daemon, fast: Path) -> None:
+def test_reserved_paths_are_removed_even_if_they_are_subvolumes(server: Daemon, fast: Path) -> None:
     bring(server, stream(), "/state/deep", "/state", "/backup.yaml", "/rootfs/a")
     assert list(nesting.find(fast / "containers/thief")) == [("/rootfs/a", True)]
 
 
-def test_a_crowd_of_subvolumes_becomes_directories(server: Daemon, fast: Path) -> None:
+def test_too_many_subvolumes_become_directories(server: Daemon, fast: Path) -> None:
     bring(server, stream(), *(f"/rootfs/{number}" for number in range(nesting.MOST + 1)))
     assert not subvolumes.has_others(fast / "containers/thief")
     assert len(list(fast.glob("containers/thief/rootfs/*/evil"))) == nesting.MOST + 1
 
 
 @pytest.mark.parametrize("name", [b"no\xfftext", b"x" * 250, b"a/x/-y/b"], ids=["bytes", "long", "ambiguous"])
-def test_a_name_that_no_backup_can_have_loses_no_files(
+def test_subvolume_with_unexportable_name_keeps_its_files(
     server: Daemon, fingerprint: str, fast: Path, tmp_path: Path, name: bytes
 ) -> None:
     server.lxc("init", fingerprint, "thief", "--storage", "fast")
@@ -109,7 +109,7 @@ def test_a_name_that_no_backup_can_have_loses_no_files(
 
 
 @pytest.mark.parametrize("limited", ["in the backup", "later"])
-def test_a_subvolume_of_a_backup_is_no_place_without_a_limit(
+def test_imported_subvolumes_count_toward_quota(
     server: Daemon, fingerprint: str, fast: Path, tmp_path: Path, limited: str
 ) -> None:
     limit = ("config", "device", "set", "thief", "root", "size", str(SIZE))

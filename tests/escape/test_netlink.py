@@ -1,5 +1,4 @@
-"""Root inside a container against the daemon's sockets of netlink in its network, to which it may send as the kernel
-does."""
+"""Container root sends forged kernel messages to the daemon's netlink sockets in its network namespace."""
 
 import select
 import struct
@@ -24,7 +23,7 @@ while True:
     with contextlib.suppress(OSError):
         own.sendto(message, (ports[0], 0))
 """
-"""Waits until it sees a socket, whose number is that of the daemon's process, and sends there from then on."""
+"""Script that waits for a netlink socket of the daemon to appear and then floods it with a message."""
 
 
 @contextmanager
@@ -41,8 +40,8 @@ def _forged(guest: Guest, message: bytes) -> Iterator[None]:
             forger.kill()
 
 
-def test_the_state_of_a_container_is_what_the_kernel_says(guest: Guest) -> None:
-    """At a message without a length a thread of the daemon computed for ever. Many interfaces give the forger time."""
+def test_container_state_ignores_forged_netlink_messages(guest: Guest) -> None:
+    """Regression: a zero-length message sent a thread into an endless loop. Many interfaces widen the race."""
     guest.power("start")
     run(*inside(guest), "import os\nfor _ in range(50): os.system('ip link add type veth')")
     with _forged(guest, struct.pack("=IHHIIxxHiIIHH8s", 44, 16, 2, 1, 0, 1, 4711, 0, 0, 11, 3, b"forged")):
@@ -50,11 +49,11 @@ def test_the_state_of_a_container_is_what_the_kernel_says(guest: Guest) -> None:
             assert "forged" not in guest.server.get(f"{guest.url}/state")["network"]
 
 
-def test_no_false_answer_keeps_a_nic_without_its_filter(guest: Guest) -> None:
+def test_forged_netlink_error_leaves_no_unfiltered_nic(guest: Guest) -> None:
     assert guest.server.host is not None
     guest.power("start")
     nic = {"type": "nic", "name": "eth1", "nictype": "bridged", "parent": "lxdbr0", "security.mac_filtering": "true"}
-    with _forged(guest, struct.pack("=IHHIIi", 20, 2, 0, 255, 0, -1)):  # An error that is too short.
+    with _forged(guest, struct.pack("=IHHIIi", 20, 2, 0, 255, 0, -1)):  # A truncated error message.
         for _ in range(10):
             with suppress(ApiError):
                 guest.plug(eth1=nic | {"host_name": "vethforged"})

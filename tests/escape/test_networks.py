@@ -1,4 +1,4 @@
-"""Root inside a container against the network of the host."""
+"""Container root tries to change the host's routes."""
 
 from collections.abc import Iterator
 
@@ -15,7 +15,7 @@ sender.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_HOPS, 255)
 sender.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_IF, index)
 sender.sendto(bytes([134, 0, 0, 0, 64, 8, 7, 8, *bytes(8)]), ("ff02::1", 0, 0, index))
 """
-"""That everybody is to send what leads elsewhere to us."""
+"""Script that sends an IPv6 router advertisement."""
 
 _PAST_THE_BRIDGE = """\
 import socket, struct
@@ -27,7 +27,7 @@ with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as sender:
     packet = struct.pack("!IHBB", 6 << 28, len(message), 58, 255) + ends + message
     sender.sendto(packet, ("eth0", 0x86DD, 0, 0, bytes.fromhex("0180c200000e")))
 """
-"""The same to an address for which a bridge takes nothing: the host gets it on its end of the pair."""
+"""Script that sends the advertisement to a MAC address that bridges pass up on the host-side veth."""
 
 _REDIRECT = """\
 import socket, struct
@@ -44,24 +44,24 @@ message = struct.pack("!BBH", 5, 1, total(b"\\5\\1" + gateway + inner)) + gatewa
 with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as sender:
     sender.sendto(packet("192.0.2.254", "192.0.2.1", 1, message), ("192.0.2.1", 0))
 """
-"""As the gateway of the host at 192.0.2.254: that what goes to 198.51.100.1 is to go by 192.0.2.253."""
+"""Script that sends an ICMP redirect as the gateway 192.0.2.254: route 198.51.100.1 via 192.0.2.253."""
 
 
 def inside(guest: Guest) -> list[str]:
-    """What goes before a command of the host's that root inside runs."""
+    """Return the command prefix that runs a Python script as container root in the container's network."""
     pid = str(guest.server.get(f"{guest.url}/state")["pid"])
     return ["nsenter", "--target", pid, "--user", "--net", "--setuid", "0", "--setgid", "0", "/usr/bin/python3", "-c"]
 
 
 @pytest.mark.parametrize("nic", [{"nictype": "bridged", "parent": "lxdbr0"}, {"nictype": "p2p"}])
 @pytest.mark.parametrize("moment", ["from the start", "plugged"])
-def test_no_container_is_the_router_of_the_host(guest: Guest, nic: dict[str, str], moment: str) -> None:
+def test_host_ignores_router_advertisements_from_container(guest: Guest, nic: dict[str, str], moment: str) -> None:
     assert guest.server.host is not None
     wanted = {"eth0": {"type": "nic", "name": "eth0", **nic}}
     guest.plug(**(wanted if moment == "from the start" else {"eth0": {"type": "none"}}))
     guest.power("start")
     guest.plug(**wanted)
-    assert guest.run("ip link set eth0 up; sleep 3")[0] == 0  # Its own address takes a moment.
+    assert guest.run("ip link set eth0 up; sleep 3")[0] == 0  # Wait for duplicate address detection.
     run(*inside(guest), _ADVERTISE)
     run(*inside(guest), _PAST_THE_BRIDGE)
     assert run(*guest.server.host.enter, "ip", "-6", "route", "show", "default") == ""
@@ -69,7 +69,7 @@ def test_no_container_is_the_router_of_the_host(guest: Guest, nic: dict[str, str
 
 @pytest.fixture
 def quiet(guest: Guest) -> Iterator[list[str]]:
-    """The host forwards nothing, and has a gateway of its own. Gives what goes before a command there."""
+    """Disable forwarding on the host and give it a gateway. Yields the command prefix for the host."""
     assert guest.server.host is not None
     enter = guest.server.host.enter
     run(*enter, "sysctl", "-w", "net.ipv4.ip_forward=0")
@@ -84,7 +84,7 @@ def quiet(guest: Guest) -> Iterator[list[str]]:
 
 @pytest.mark.parametrize("nic", [{"nictype": "bridged", "parent": "lxdbr0"}, {"nictype": "p2p"}])
 @pytest.mark.parametrize("moment", ["from the start", "plugged"])
-def test_no_container_sends_what_the_host_has_for_others_elsewhere(
+def test_host_ignores_icmp_redirects_from_container(
     guest: Guest, quiet: list[str], nic: dict[str, str], moment: str
 ) -> None:
     wanted = {"eth0": {"type": "nic", "name": "eth0", **nic}}
@@ -93,14 +93,14 @@ def test_no_container_sends_what_the_host_has_for_others_elsewhere(
     guest.plug(**wanted)
     up = "ip link set eth0 up && ip address add 203.0.113.2/24 dev eth0 && ip route add 192.0.2.1 dev eth0"
     assert guest.run(up)[0] == 0
-    if "parent" in nic:  # Past the bridge.
+    if "parent" in nic:  # Bypass the bridge.
         run(*inside(guest)[:-2], "ip", "neighbour", "add", "192.0.2.1", "lladdr", "01:80:c2:00:00:0e", "dev", "eth0")
     run(*inside(guest), _REDIRECT)
     assert "via 192.0.2.254" in run(*quiet, "ip", "route", "get", "198.51.100.1")
 
 
-def test_no_container_is_the_router_of_the_host_in_a_network_whose_mtu_has_grown(guest: Guest) -> None:
-    """Below 1280 an interface has no settings for IPv6, and it gets the host's defaults when it grows."""
+def test_host_ignores_router_advertisements_after_mtu_increase(guest: Guest) -> None:
+    """Below an MTU of 1280 an interface has no IPv6 settings, and it gets the defaults when the MTU grows."""
     assert guest.server.host is not None
     config = {"ipv4.address": "none", "ipv6.address": "none", "bridge.mtu": "1200"}
     guest.server.post("/1.0/networks", {"name": "small", "config": config})
@@ -108,7 +108,7 @@ def test_no_container_is_the_router_of_the_host_in_a_network_whose_mtu_has_grown
         guest.server.lxc("network", "unset", "small", "bridge.mtu")
         guest.plug(eth0={"type": "nic", "name": "eth0", "network": "small"})
         guest.power("start")
-        assert guest.run("ip link set eth0 up; sleep 3")[0] == 0  # Its own address takes a moment.
+        assert guest.run("ip link set eth0 up; sleep 3")[0] == 0  # Wait for duplicate address detection.
         run(*inside(guest), _ADVERTISE)
         assert run(*guest.server.host.enter, "ip", "-6", "route", "show", "default") == ""
     finally:

@@ -1,4 +1,4 @@
-"""A page of another site has a browser ask the daemon, with the trusted certificate that is in that browser."""
+"""A page from another site sends requests to the daemon through a browser with a trusted certificate."""
 
 import json
 from base64 import b64encode
@@ -26,7 +26,7 @@ _UPGRADE = (
 
 @pytest.fixture
 def browser(server: Daemon, tmp_path: Path) -> Iterator[Browser]:
-    """Asks for a path with some headers, and gives the status. With `adds` it wants another certificate trusted."""
+    """A function that requests a path with headers and returns the status. `adds` posts a new certificate."""
     save(tmp_path, "browser", pair := make())
     server.post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
 
@@ -40,14 +40,14 @@ def browser(server: Daemon, tmp_path: Path) -> Iterator[Browser]:
 
 
 @pytest.mark.parametrize("allowed", ["", "https://ui.example"])
-def test_it_is_a_stranger(server: Daemon, browser: Browser, allowed: str) -> None:
+def test_cross_origin_request_is_untrusted(server: Daemon, browser: Browser, allowed: str) -> None:
     server.patch("/1.0", {"config": {"core.https_allowed_origin": allowed}})
     for origin in ("https://evil.example", "null", f"http://{server.address}", "https://ui.example.evil.example"):
         assert browser("/1.0/certificates", f"Origin: {origin}", "Content-Type: text/plain", adds=True) == 403
         assert browser("/1.0/events", f"Origin: {origin}", *_UPGRADE) == 403
 
 
-def test_the_allowed_page_and_libraries_are_trusted(server: Daemon, browser: Browser) -> None:
+def test_allowed_origin_and_client_libraries_are_trusted(server: Daemon, browser: Browser) -> None:
     for origin in (f"https://{server.address}", "wss://whatever"):
         assert browser("/1.0/profiles", f"Origin: {origin}") == 200
     assert browser("/1.0/profiles", "Origin: https://proxy.example", "Sec-Fetch-Site: same-origin") == 200
@@ -56,27 +56,26 @@ def test_the_allowed_page_and_libraries_are_trusted(server: Daemon, browser: Bro
         assert browser("/1.0/certificates", "Origin: https://ui.example", adds=True) == 201
 
 
-def test_it_does_not_have_a_file_as_its_script(browser: Browser) -> None:
-    """For a script, a style or a picture a browser names no origin. The page can read what such a file sets."""
+def test_cross_site_subresource_request_is_rejected(browser: Browser) -> None:
+    """Browsers send no Origin for scripts, styles and images, and the page can read what a script defines."""
     for site in ("cross-site", "same-site"):
         assert browser("/1.0/profiles", f"Sec-Fetch-Site: {site}", "Sec-Fetch-Mode: no-cors") == 403
-        assert browser("/1.0/profiles", f"Sec-Fetch-Site: {site}", "Sec-Fetch-Mode: navigate") == 200  # a link
+        # Following a link.
+        assert browser("/1.0/profiles", f"Sec-Fetch-Site: {site}", "Sec-Fetch-Mode: navigate") == 200
     assert browser("/1.0/profiles", "Sec-Fetch-Site: same-origin", "Sec-Fetch-Mode: no-cors") == 200
 
 
-def test_its_websocket_ends_when_its_origin_is_allowed_no_more(
-    server: Daemon, browser: Browser, tmp_path: Path
-) -> None:
-    """Events tell the secrets with which the commands of others can be joined."""
+def test_websocket_closes_when_origin_is_revoked(server: Daemon, browser: Browser, tmp_path: Path) -> None:
+    """Events contain the secrets for attaching to other clients' commands."""
     server.patch("/1.0", {"config": {"core.https_allowed_origin": "*"}})
     head = ("GET /1.0/events HTTP/1.1", *_UPGRADE)
     ended, stays = (hold(server, tmp_path / "browser", *head, f"Origin: https://{one}") for one in ("evil", "ui"))
     server.patch("/1.0", {"config": {"core.https_allowed_origin": "https://ui"}})
-    server.request("DELETE", "/1.0/profiles/afterwards")  # The log tells of it.
+    server.request("DELETE", "/1.0/profiles/afterwards")  # Produces a log event.
     assert ["afterwards" in page.communicate(timeout=30)[0] for page in (ended, stays)] == [False, True]
 
 
-def test_a_restore_does_not_allow_its_origin_again(server: Daemon, browser: Browser, tmp_path: Path) -> None:
+def test_database_restore_does_not_reallow_origin(server: Daemon, browser: Browser, tmp_path: Path) -> None:
     server.patch("/1.0", {"config": {"core.https_allowed_origin": "*"}})
     server.command("cluster", "backup", str(tmp_path / "documents"))
     server.patch("/1.0", {"config": {"core.https_allowed_origin": ""}})
@@ -84,8 +83,8 @@ def test_a_restore_does_not_allow_its_origin_again(server: Daemon, browser: Brow
     assert browser("/1.0/certificates", "Origin: https://evil.example", adds=True) == 403
 
 
-def test_what_it_has_begun_on_another_member_ends_too(cluster: Cluster, tmp_path: Path) -> None:
-    """Whoever has made the page has the secrets of a migration, which wait for ever, and needs no browser for them."""
+def test_revoking_origin_cancels_operations_on_other_members(cluster: Cluster, tmp_path: Path) -> None:
+    """The page's author has the migration secrets, which do not expire and work without a browser."""
     one, url = cluster[1], f"https://{cluster[1].address}"
     save(tmp_path, "browser", pair := make())
     one.post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
@@ -94,6 +93,6 @@ def test_what_it_has_begun_on_another_member_ends_too(cluster: Cluster, tmp_path
     asked = ("-HOrigin: https://evil", "-d", '{"migration": true}', f"{url}/1.0/containers/far")
     made: Any = curl(one, *asked, pair=(tmp_path / "browser.crt", tmp_path / "browser.key"))[1]
     one.patch("/1.0", {"config": {"core.https_allowed_origin": ""}})
-    cluster[2].get("/1.0/profiles")  # It has heard of that.
+    cluster[2].get("/1.0/profiles")  # Make sure that this member has applied the change.
     socket = f"{url}{made['operation']}/websocket?secret={made['metadata']['metadata']['control']}"
     assert curl(one, "-m3", "-o/dev/null", *(f"-H{header}" for header in _UPGRADE), socket)[0] == 403

@@ -1,4 +1,4 @@
-"""Open files that somebody in a container sends along with what he says. The host takes none, but has to close them."""
+"""A container passes file descriptors to the daemon, which accepts none but must still close them."""
 
 import pytest
 
@@ -9,41 +9,41 @@ from tests.harness import guest as inside
 
 pytestmark = pytest.mark.slow
 _LONG = 100
-"""Seconds that a connection takes to close, which are the sender's to choose."""
+"""Seconds that the passed socket takes to close. The sender chooses this value."""
 
 
 @pytest.fixture
 def init(guest: Guest) -> tuple[int, int]:
-    """The pid of the container, which runs, and its root's id on the host."""
+    """Start the container and return its init's PID and the host UID of container root."""
     guest.power("start")
     pid: int = guest.server.get(f"{guest.url}/state")["pid"]
     return pid, of_process(pid)[0].Hostid
 
 
 def daemon(guest: Guest) -> int:
-    """Its pid."""
+    """Return the daemon's PID."""
     assert guest.server.process is not None
     return guest.server.process.pid
 
 
 def answers(guest: Guest) -> bool:
-    """Whether the daemon does, also a moment later."""
+    """Return whether the daemon responds to a series of requests."""
     return all(guest.server.request("GET", "/1.0", timeout=5)[0] == 200 for _ in range(30))
 
 
 @pytest.mark.parametrize("user", [0, 1000])
 @pytest.mark.parametrize("urgently", [False, True])
-def test_a_connection_that_does_not_end_holds_up_nobody(
+def test_passed_lingering_socket_does_not_block_daemon(
     guest: Guest, init: tuple[int, int], user: int, urgently: bool
 ) -> None:
-    """The daemon waited for it, and nobody could ask it anything meanwhile."""
+    """Regression: closing the socket blocked the event loop."""
     pid, root = init
     with inside.give(daemon(guest), pid, root + user, _LONG, urgently=urgently):
         assert answers(guest)
 
 
-def test_one_that_nobody_has_taken_holds_up_no_stop(guest: Guest, init: tuple[int, int]) -> None:
-    """It waits behind as many others as are answered at a time."""
+def test_lingering_socket_in_accept_queue_does_not_block_stop(guest: Guest, init: tuple[int, int]) -> None:
+    """The connection that carries the socket is queued behind the maximum number of connections."""
     with inside.hold(*init, MOST_CONNECTIONS + 1):
         assert answers(guest)
         with inside.give(daemon(guest), *init, _LONG):

@@ -1,5 +1,4 @@
-"""A container that runs exchanges a file for a pipe while a tool of the host copies it: who opens the pipe waits for a
-writer that never comes."""
+"""A container replaces a file with a FIFO, so that the host process that opens it blocks forever."""
 
 import json
 import os
@@ -22,14 +21,14 @@ from tests.harness.daemons import Daemon, within
 
 @pytest.fixture
 def slow(server: Daemon) -> Iterator[None]:
-    """The pool is copied slowly enough to see where the tool is."""
+    """Limit the pool's rsync bandwidth so that a test can observe the progress of a copy."""
     server.patch("/1.0/storage-pools/default", {"config": {"rsync.bwlimit": "4MB"}})
     yield
     server.patch("/1.0/storage-pools/default", {"config": {"rsync.bwlimit": ""}})
 
 
 @pytest.mark.usefixtures("slow")
-def test_who_holds_up_a_snapshot_can_be_stopped_all_the_same(server: Daemon, guest: Guest) -> None:
+def test_container_that_blocks_snapshot_can_be_stopped(server: Daemon, guest: Guest) -> None:
     guest.power("start")
     (guest.rootfs / "1").write_bytes(os.urandom(4 << 20))
     (guest.rootfs / "2").write_text("soon a pipe")
@@ -46,7 +45,7 @@ def test_who_holds_up_a_snapshot_can_be_stopped_all_the_same(server: Daemon, gue
     assert (arriving / "1").stat().st_size == 4 << 20 and (arriving / "2").is_fifo()
 
 
-def test_who_holds_up_its_way_to_another_server_can_be_stopped_all_the_same(pair: tuple[Daemon, Daemon]) -> None:
+def test_container_that_blocks_remote_copy_can_be_stopped(pair: tuple[Daemon, Daemon]) -> None:
     one, other = pair
     one.lxc("launch", "bb", "evil")
     rootfs = one.directory / "containers/evil/rootfs"
@@ -59,7 +58,7 @@ def test_who_holds_up_its_way_to_another_server_can_be_stopped_all_the_same(pair
         (rootfs / "2").unlink()
         os.mkfifo(rootfs / "2")
         one.lxc("stop", "--force", "evil", timeout=10)
-        assert b"stopped by force while its files were sent" in copied.result(20).stderr
+        assert b"force-stopped while its files were being transferred" in copied.result(20).stderr
     within(10, "nothing is left", lambda: not arriving.parent.exists())
     one.lxc("delete", "evil")
 
@@ -72,8 +71,8 @@ def waits_at_pipe(guest: Guest) -> bool:
 
 
 @pytest.mark.parametrize("action", ["start", "restart", "reboot"])
-def test_who_holds_up_its_start_can_be_stopped_all_the_same(server: Daemon, guest: Guest, action: str) -> None:
-    """liblxc opens each mount point. Nobody could stop, change or delete the container any more."""
+def test_container_that_blocks_its_start_can_be_stopped(server: Daemon, guest: Guest, action: str) -> None:
+    """liblxc opens each mount point. Regression: the container could not be stopped, changed or deleted."""
     subprocess.run([*host_of(server).enter, "ip", "link", "add", action, "type", "veth"], check=True)
     guest.plug(lent={"type": "nic", "nictype": "physical", "parent": action, "name": "lent"})
     guest.power("start")
@@ -91,11 +90,11 @@ def test_who_holds_up_its_start_can_be_stopped_all_the_same(server: Daemon, gues
     finally:
         with open(guest.rootfs / "sys", "r+b", buffering=0):
             (guest.rootfs / "sys").unlink()
-    guest.power("start")  # The host has its interface back.
+    guest.power("start")  # The physical NIC has returned to the host.
 
 
-def test_a_start_that_outlasts_its_daemon_is_ended(server: Daemon, guest: Guest, outside: Outside) -> None:
-    """The next one took it for a container that runs. Its init still had the host's root."""
+def test_blocked_start_is_aborted_after_daemon_restart(server: Daemon, guest: Guest, outside: Outside) -> None:
+    """Regression: the container was considered running while its init still had the host's root directory."""
     subprocess.run([*host_of(server).enter, "ip", "link", "add", "outlasts", "type", "veth"], check=True)
     guest.plug(lent={"type": "nic", "nictype": "physical", "parent": "outlasts", "name": "lent"})
     server.patch(guest.url, {"config": {"boot.autostart": "false"}})
@@ -111,12 +110,14 @@ def test_a_start_that_outlasts_its_daemon_is_ended(server: Daemon, guest: Guest,
     finally:
         with open(guest.rootfs / "sys", "r+b", buffering=0):
             (guest.rootfs / "sys").unlink()
-    guest.power("start")  # The host has its interface back.
+    guest.power("start")  # The physical NIC has returned to the host.
 
 
-def test_a_start_whose_init_has_died_is_ended_by_the_next_daemon(server: Daemon, guest: Guest) -> None:
-    """Its monitor waited for ever, and no container of that name started. A backup can have init die that early, by a
-    small `limits.kernel.stack`."""
+def test_start_with_dead_init_is_aborted_after_daemon_restart(server: Daemon, guest: Guest) -> None:
+    """Regression: the monitor waited forever, and no container of that name could start.
+
+    A backup can make init die this early with a small `limits.kernel.stack`.
+    """
     (guest.rootfs / "sys").rmdir()
     os.mkfifo(guest.rootfs / "sys")
     server.request("PUT", f"{guest.url}/state", {"action": "start"})

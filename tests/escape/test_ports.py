@@ -1,4 +1,4 @@
-"""Root inside a container against the ports of a bridge, on which frames for 01:80:c2:00:00:0e reach the host."""
+"""Attacks by container root on bridge ports, where frames for 01:80:c2:00:00:0e reach the host directly."""
 
 import ipaddress
 import socket
@@ -37,7 +37,7 @@ while b"eth1" not in kernel.recv(1 << 16):
     pass
 kernel.send(struct.pack("=IHH12xi8xHH8s", 44, 19, 1, socket.if_nametoindex("eth1"), 9, 3, b"kept"))
 """
-"""Gives `eth1` another name as soon as it is there."""
+"""Script that renames `eth1` as soon as it appears."""
 
 
 def _total(data: bytes) -> bytes:
@@ -45,7 +45,7 @@ def _total(data: bytes) -> bytes:
 
 
 def _packet(source: str, target: str, kind: int, what: bytes) -> bytes:
-    """With the type that a frame has for it. `what` is of UDP (17) or ICMPv6 (58), and gets its checksum."""
+    """Return an IP packet preceded by its EtherType. `what` is UDP or ICMPv6; its checksum is filled in."""
     ends = ipaddress.ip_address(source).packed + ipaddress.ip_address(target).packed
     at = 6 if kind == socket.IPPROTO_UDP else 2
     what = what[:at] + _total(ends + struct.pack("!HH", kind, len(what)) + what) + what[at + 2 :]
@@ -74,13 +74,13 @@ def _enter(guest: Guest) -> list[str]:
 
 
 def _addresses(guest: Guest) -> tuple[str, str]:
-    """One in the container's network, and the host's there."""
+    """Return an address in the container's network and the host's address in that network."""
     bridge = ipaddress.ip_interface(guest.server.get("/1.0/networks/lxdbr0")["config"]["ipv4.address"])
     return str(bridge.ip + 7), str(bridge.ip)
 
 
 def _heard(guest: Guest, *frames: bytes) -> list[str]:
-    """What a service of the host gets of some frames."""
+    """Send frames from the container and return the payloads that a host service receives."""
     command = [*_enter(guest), "/usr/bin/python3", "-c", _LISTEN]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as service:
         assert service.stdout is not None
@@ -91,7 +91,7 @@ def _heard(guest: Guest, *frames: bytes) -> list[str]:
 
 @contextmanager
 def _closed(guest: Guest) -> Iterator[None]:
-    """An administrator keeps the containers from the service."""
+    """Add a firewall rule that keeps containers from reaching the service."""
     chain = 'chain input { type filter hook input priority 0; iifname "lxdbr0" udp dport 4711 drop; }'
     run(*_enter(guest), "nft", f"table inet own {{ {chain}; }}")
     try:
@@ -112,7 +112,7 @@ def _start_again(guest: Guest, moment: str) -> None:
 
 
 @pytest.mark.parametrize("moment", [*_STARTS, "plugged", "after a limit"])
-def test_no_container_passes_the_rules_that_the_host_has_for_its_bridge(guest: Guest, moment: str) -> None:
+def test_container_cannot_bypass_bridge_firewall_rules(guest: Guest, moment: str) -> None:
     guest.plug(eth0={"type": "none"} if moment in ("plugged", "after a limit") else _NIC)
     guest.power("start")
     guest.plug(eth0=_NIC)
@@ -128,7 +128,7 @@ def test_no_container_passes_the_rules_that_the_host_has_for_its_bridge(guest: G
         assert _heard(guest, *(_frame(target, one) for one in packets for target in (_ALL, _PAST))) == []
 
 
-def test_no_frame_with_a_foreign_address_passes_the_filter(guest: Guest) -> None:
+def test_mac_filter_drops_spoofed_frames(guest: Guest) -> None:
     guest.plug(eth0=_NIC | {"security.mac_filtering": "true"})
     guest.power("start")
     own, foreign = (_datagram("0.0.0.0", "255.255.255.255", word) for word in (b"own", b"foreign"))
@@ -137,8 +137,8 @@ def test_no_frame_with_a_foreign_address_passes_the_filter(guest: Guest) -> None
 
 
 @pytest.mark.parametrize("moment", [*_STARTS, "plugged"])
-def test_nor_one_that_skips_tc_by_way_of_ifb(guest: Guest, moment: str) -> None:
-    """The kernel's mark that a frame has been through tc stays on it in the host's namespace."""
+def test_mac_filter_cannot_be_bypassed_with_ifb(guest: Guest, moment: str) -> None:
+    """The kernel's flag that a frame has already passed tc survives the move to the host's namespace."""
     filtered = _NIC | {"security.mac_filtering": "true"}
     guest.plug(eth0={"type": "none"} if moment == "plugged" else filtered)
     guest.power("start")
@@ -160,7 +160,7 @@ def test_nor_one_that_skips_tc_by_way_of_ifb(guest: Guest, moment: str) -> None:
 
 @pytest.fixture
 def tunnel(guest: Guest) -> Iterator[None]:
-    """Another network, in which the container is not, has one."""
+    """A second network with a VXLAN tunnel. The container is not attached to it."""
     keys = {"protocol": "vxlan", "local": "192.0.2.1", "remote": "192.0.2.2", "id": "7", "port": "8472"}
     config = {"ipv4.address": "none", "ipv6.address": "none"} | {f"tunnel.t.{key}": one for key, one in keys.items()}
     guest.server.post("/1.0/networks", {"name": "far", "config": config})
@@ -169,7 +169,7 @@ def tunnel(guest: Guest) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("tunnel")
-def test_no_container_is_the_router_of_the_host_by_a_tunnel(guest: Guest) -> None:
+def test_host_ignores_router_advertisement_sent_through_tunnel(guest: Guest) -> None:
     guest.plug(eth0=_NIC)
     guest.power("start")
     advertisement = _packet(
@@ -180,13 +180,13 @@ def test_no_container_is_the_router_of_the_host_by_a_tunnel(guest: Guest) -> Non
     assert run(*_enter(guest), "ip", "-6", "route", "show", "default") == ""
 
 
-def test_a_nic_that_fails_to_be_plugged_does_not_stay_without_its_filter(guest: Guest) -> None:
+def test_failed_hotplug_leaves_no_unfiltered_nic(guest: Guest) -> None:
     guest.power("start")
     before = run(*_enter(guest), "bridge", "link").count("\n")
     with subprocess.Popen([*inside(guest), _RENAME], stdout=subprocess.PIPE) as thief:
         assert thief.stdout is not None
         thief.stdout.readline()
-        with suppress(ApiError):  # It nearly always wins the race.
+        with suppress(ApiError):  # The attacker almost always wins the race.
             guest.plug(eth1=_NIC | {"name": "eth1", "security.mac_filtering": "true"})
         thief.kill()
     assert run(*_enter(guest), "bridge", "link").count("\n") <= before + len(guest.server.get(guest.url)["devices"])

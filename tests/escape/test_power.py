@@ -1,4 +1,4 @@
-"""What a power cut leaves of notes that nobody synced, files of no bytes; and containers that reboot all the time."""
+"""Empty state files left by a power loss, and containers in a reboot loop."""
 
 import time
 
@@ -9,7 +9,7 @@ from tests.harness.daemons import within
 
 
 @pytest.mark.parametrize("note", ["plugged", "proxy.web.pid"])
-def test_an_empty_note_of_a_container_keeps_no_daemon_from_starting(guest: Guest, note: str) -> None:
+def test_empty_state_file_does_not_prevent_daemon_startup(guest: Guest, note: str) -> None:
     guest.power("start")
     guest.power("stop")
     guest.server.kill()
@@ -18,8 +18,8 @@ def test_an_empty_note_of_a_container_keeps_no_daemon_from_starting(guest: Guest
     guest.power("start")
 
 
-def test_a_container_that_reboots_at_once_leaves_the_host_its_processors(guest: Guest) -> None:
-    """Starts are the host's work. There were fifteen of them a second, and each is written into the store."""
+def test_reboot_loop_is_rate_limited(guest: Guest) -> None:
+    """Each start costs host CPU time and a database write. Regression: there were fifteen per second."""
 
     def reboots() -> int:
         return guest.server.output().count("container has rebooted")

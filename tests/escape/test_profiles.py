@@ -1,4 +1,4 @@
-"""Root in a container wants to keep what a change of a profile takes from it."""
+"""Container root tries to keep devices that a profile update removes."""
 
 import time
 from contextlib import suppress
@@ -17,8 +17,8 @@ DOOR = {"type": "proxy", "bind": "container", "listen": "tcp:127.0.0.1:8080", "c
 LISTENS = "grep -q ':1F90 00000000:0000 0A' /proc/net/tcp"
 
 
-def test_a_reboot_keeps_no_disk_that_is_taken_meanwhile(guest: Guest, profile: str, outside: Outside) -> None:
-    """The start had read the documents, and the change found nothing that ran."""
+def test_disk_removed_during_reboot_is_detached(guest: Guest, profile: str, outside: Outside) -> None:
+    """The start has already read the configuration, and the update finds no running container."""
     starting = guest.server.directory / "devices" / guest.name / "starting"
     guest.power("start")
     assert guest.run("cat /srv/shared/files/secret") == (0, outside.secret)
@@ -32,7 +32,7 @@ def test_a_reboot_keeps_no_disk_that_is_taken_meanwhile(guest: Guest, profile: s
     within(10, "the disk has gone", lambda: guest.run("test ! -e /srv/shared/files/secret") == (0, ""))
 
 
-def test_files_that_never_answer_hold_up_no_change_of_another_container(guest: Guest, profile: str, fuse: None) -> None:
+def test_hung_fuse_does_not_block_update_of_other_container(guest: Guest, profile: str, fuse: None) -> None:
     server, other = guest.server, Guest(guest.server, f"{guest.name}-later")
     server.lxc("copy", guest.name, other.name)
     try:
@@ -47,7 +47,7 @@ def test_files_that_never_answer_hold_up_no_change_of_another_container(guest: G
 
 
 def starts_a_proxy(guest: Guest) -> bool:
-    """Whether the daemon has a child that is to become the process of a proxy."""
+    """Return whether the daemon has a child that is becoming a proxy process."""
     assert guest.server.process is not None
     with suppress(OSError):
         for children in Path(f"/proc/{guest.server.process.pid}/task").glob("*/children"):
@@ -56,8 +56,8 @@ def starts_a_proxy(guest: Guest) -> bool:
     return False
 
 
-def test_a_reboot_keeps_no_proxy_that_is_taken_meanwhile(guest: Guest, profile: str) -> None:
-    """The change found no process to end yet, and the start went on to make one."""
+def test_proxy_removed_during_reboot_is_stopped(guest: Guest, profile: str) -> None:
+    """The update finds no proxy process yet, and the start goes on to create one."""
     guest.server.put(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR}})
     guest.power("start")
     assert guest.run(LISTENS) == (0, "")
@@ -71,7 +71,7 @@ def test_a_reboot_keeps_no_proxy_that_is_taken_meanwhile(guest: Guest, profile: 
     within(5, "the proxy has gone", lambda: guest.run(LISTENS) == (1, ""))
 
 
-def test_a_disk_that_cannot_be_unmounted_keeps_no_proxy(guest: Guest, profile: str) -> None:
+def test_proxy_is_removed_even_if_disk_unmount_fails(guest: Guest, profile: str) -> None:
     guest.server.patch(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR}})
     guest.power("start")
     assert guest.run(f"mv /srv/shared /srv/kept && touch /srv/shared && {LISTENS}") == (0, "")
@@ -79,8 +79,8 @@ def test_a_disk_that_cannot_be_unmounted_keeps_no_proxy(guest: Guest, profile: s
     assert guest.run(LISTENS) == (1, "")
 
 
-def test_a_limit_that_cannot_be_set_keeps_no_proxy(guest: Guest, profile: str) -> None:
-    """With cgroup v1 the kernel refuses a limit below what is in use."""
+def test_proxy_is_removed_even_if_limit_update_fails(guest: Guest, profile: str) -> None:
+    """With cgroup v1, the kernel rejects a memory limit below the current usage."""
     guest.server.patch(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR}})
     guest.power("start")
     fill = "mkdir /full && mount -t tmpfs none /full && dd if=/dev/zero of=/full/file bs=1M count=64 2>/dev/null"
@@ -91,8 +91,8 @@ def test_a_limit_that_cannot_be_set_keeps_no_proxy(guest: Guest, profile: str) -
     assert guest.run(LISTENS) == (1, "")
 
 
-def test_a_rule_that_liblxc_does_not_take_back_keeps_no_proxy(guest: Guest, profile: str, node: Path) -> None:
-    """Any account of the host can hold up liblxc. The proxy waited for the rule of a node."""
+def test_proxy_is_removed_even_if_liblxc_is_blocked(guest: Guest, profile: str, node: Path) -> None:
+    """Any host user can block liblxc, so removing a proxy must not wait for a device cgroup update."""
     stick = {"type": "unix-char", "source": str(node), "path": "/dev/stick"}
     guest.server.patch(f"/1.0/profiles/{profile}", {"devices": {"door": DOOR, "stick": stick}})
     guest.power("start")

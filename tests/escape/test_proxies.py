@@ -1,4 +1,4 @@
-"""Root inside a container against the host's process of its proxy device."""
+"""Attacks by container root on the host process of its proxy device."""
 
 import os
 import socket
@@ -31,12 +31,12 @@ def box(guest: Guest) -> Iterator[Guest]:
 
 
 def process(box: Guest) -> Path:
-    """The directory in /proc of the process of the proxy."""
+    """Return the /proc directory of the proxy process."""
     (note,) = (box.server.directory / "devices" / box.name).glob("proxy.*")
     return Path("/proc", note.read_text().split()[0])
 
 
-def test_it_stands_outside_of_the_container_and_has_no_rights(box: Guest) -> None:
+def test_proxy_runs_unprivileged_outside_container(box: Guest) -> None:
     box.plug(px={"type": "proxy", "listen": "tcp:127.0.0.1:8080", "connect": "tcp:127.0.0.1:80"})
     found = process(box)
     status = dict(line.split(":\t", 1) for line in (found / "status").read_text().splitlines())
@@ -47,8 +47,8 @@ def test_it_stands_outside_of_the_container_and_has_no_rights(box: Guest) -> Non
         assert (found / "ns" / kind).readlink() == Path(f"/proc/{box.server.process.pid}/ns/{kind}").readlink()
 
 
-async def test_it_loads_no_module_of_the_container(box: Guest, tmp_path: Path) -> None:
-    """The first connection to a host name imports a module, which was looked for among the container's files."""
+async def test_proxy_imports_no_python_module_from_container(box: Guest, tmp_path: Path) -> None:
+    """The first connection to a host name imports a module, which must not be looked up in the container."""
     library = Path(sysconfig.get_path("stdlib")).relative_to("/")
     for name in ("encodings/idna.py", "stringprep.py", "traceback.py", "linecache.py"):
         module = box.rootfs / library / name
@@ -70,11 +70,13 @@ async def test_it_loads_no_module_of_the_container(box: Guest, tmp_path: Path) -
         forwarding.stop(tmp_path / "pid")
 
 
-async def test_it_enters_no_process_that_got_the_number_of_an_init(
+async def test_proxy_does_not_enter_process_that_reused_init_pid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Root inside can have its init end at once, and use up the numbers until one of the host gets it: the port of the
-    container led to services that the host has for itself."""
+    """Container root can make init exit and cycle PIDs until a host process gets its PID.
+
+    The container's port would then lead to the host's private services.
+    """
     own = Process.open(os.getpid())
     assert own is not None
     ended = await trio.lowlevel.open_process(["true"])
@@ -82,15 +84,15 @@ async def test_it_enters_no_process_that_got_the_number_of_an_init(
     await ended.wait()
     listen, connect = Address("tcp", "127.0.0.1", 18080), Address("tcp", "127.0.0.1", 80)
     forward = Forward([listen], [connect], False, None, None, None, False, tmp_path / "pid")
-    with pytest.raises(DriverError, match="the container has ended"):
+    with pytest.raises(DriverError, match="the container has stopped"):
         await forwarding.start(forward, former)
-    monkeypatch.setattr(forwarding, "start_time", lambda pid: 1)  # The number changes hands behind the daemon's look.
-    with pytest.raises(DriverError, match="the container has ended"):
+    monkeypatch.setattr(forwarding, "start_time", lambda pid: 1)  # The PID is reused just after the daemon's check.
+    with pytest.raises(DriverError, match="the container has stopped"):
         await forwarding.start(forward, own)
     assert not forward.file.exists()
 
 
-def test_a_link_in_the_container_leads_to_no_socket_of_the_host(box: Guest, directory: Path) -> None:
+def test_proxy_does_not_connect_to_host_socket_through_symlink(box: Guest, directory: Path) -> None:
     outside, init = directory / "shared/socket", Path("/proc", str(box.server.get(f"{box.url}/state")["pid"]))
     outside.parent.mkdir()
     outside.parent.chmod(0o711)
@@ -109,8 +111,8 @@ def test_a_link_in_the_container_leads_to_no_socket_of_the_host(box: Guest, dire
         assert talk(enter, "tcp:127.0.0.1:8080", "hello").endswith(" hello")
 
 
-def test_a_link_in_the_container_leads_no_socket_file_to_the_host(box: Guest, tmp_path: Path) -> None:
-    """The directory in which it should listen is a link."""
+def test_proxy_does_not_create_socket_on_host_through_symlink(box: Guest, tmp_path: Path) -> None:
+    """The directory of the listen address is a symlink."""
     tmp_path.chmod(0o777)
     assert box.run(f"mkdir -p {tmp_path} && ln -s {tmp_path} /run/out")[0] == 0
     device = {"type": "proxy", "listen": "unix:/run/out/s", "connect": "tcp:127.0.0.1:80", "bind": "container"}
@@ -121,9 +123,11 @@ def test_a_link_in_the_container_leads_no_socket_file_to_the_host(box: Guest, tm
     assert box.run(f"ls {tmp_path}") == (0, "")
 
 
-def test_one_that_listens_inside_takes_no_place_of_a_socket_of_the_host(box: Guest, outside: Outside) -> None:
-    """Services of the host would talk to the container: a link leads to a shared directory, in which root inside may
-    change nothing."""
+def test_container_bound_proxy_does_not_replace_host_socket(box: Guest, outside: Outside) -> None:
+    """A symlink leads to a shared directory that container root cannot modify.
+
+    If the socket were replaced, host services would connect to the container.
+    """
     there = outside.path / "there"
     with socket.socket(socket.AF_UNIX) as own:
         own.bind(str(there))
@@ -137,8 +141,8 @@ def test_one_that_listens_inside_takes_no_place_of_a_socket_of_the_host(box: Gue
     assert there.stat() == before
 
 
-def test_a_client_that_has_gone_keeps_no_place_on_the_way_to_udp(box: Guest) -> None:
-    """No server of udp ends a connection: after some thousands of clients the proxy served no other."""
+def test_tcp_to_udp_session_is_closed_after_client_disconnects(box: Guest) -> None:
+    """A UDP server never closes a session, so a few thousand clients would exhaust the proxy's connections."""
     box.plug(px={"type": "proxy", "listen": "tcp:127.0.0.1:8080", "connect": "udp:127.0.0.1:8053", "bind": "container"})
     descriptors = process(box) / "fd"
     with serve(host_of(box.server).enter, "udp:127.0.0.1:8053"):
@@ -147,8 +151,8 @@ def test_a_client_that_has_gone_keeps_no_place_on_the_way_to_udp(box: Guest) -> 
         within(15, "both sockets are closed", lambda: len(list(descriptors.iterdir())) == held - 2)
 
 
-def test_nobody_takes_the_datagrams_of_its_port(box: Guest) -> None:
-    """Who bound it last got them all: any account of the host, or the proxy of another container."""
+def test_proxy_udp_port_cannot_be_bound_twice(box: Guest) -> None:
+    """The last socket bound would get all datagrams, whether it belongs to a host user or another proxy."""
     device = {"type": "proxy", "listen": "udp:127.0.0.1:8053", "connect": "udp:127.0.0.1:53"}
     box.plug(px=device)
     account = [*host_of(box.server).enter, "setpriv", "--reuid=12345"]
@@ -168,8 +172,8 @@ with socket.create_connection(("127.0.0.1", 8080)) as client:
 """
 
 
-def test_a_client_that_has_gone_without_a_word_keeps_no_place(box: Guest) -> None:
-    """It kept one for ever, although the server had hung up: a stranger could take all, and go."""
+def test_session_is_closed_after_client_vanishes(box: Guest) -> None:
+    """Otherwise a remote attacker could occupy all connections forever, even after the server closed them."""
     box.plug(px={"type": "proxy", "listen": "tcp:127.0.0.1:8080", "connect": "tcp:127.0.0.1:80"})
     descriptors = process(box) / "fd"
     with serve(["nsenter", f"--net={process(box)}/ns/net"], "tcp:127.0.0.1:80"):

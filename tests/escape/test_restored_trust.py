@@ -1,4 +1,4 @@
-"""Who was distrusted waits for the administrator to restore a backup of the store from before."""
+"""Restoring a database backup must not bring back credentials that have been revoked since."""
 
 from base64 import b64encode
 from pathlib import Path
@@ -12,13 +12,13 @@ pytestmark = pytest.mark.slow
 
 
 def trust(server: Daemon) -> str:
-    """Has a new certificate trusted; returns its URL."""
+    """Add a new trusted certificate and return its URL."""
     pair = make()
     server.post("/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
     return f"/1.0/certificates/{pair.fingerprint}"
 
 
-def test_only_what_is_trusted_then_and_now_stays(server: Daemon, tmp_path: Path) -> None:
+def test_restore_keeps_only_credentials_trusted_then_and_now(server: Daemon, tmp_path: Path) -> None:
     server.patch("/1.0", {"config": {"candid.api.url": "https://login.example", "candid.domains": "a,b"}})
     stays, ended = trust(server), trust(server)
     server.command("cluster", "backup", str(tmp_path / "documents"))
@@ -33,7 +33,7 @@ def test_only_what_is_trusted_then_and_now_stays(server: Daemon, tmp_path: Path)
     assert not {"core.trust_password", "candid.api.url"} & set(server.get("/1.0")["config"])
 
 
-def test_a_key_of_the_cluster_that_was_replaced_does_not_come_back(server: Daemon, tmp_path: Path) -> None:
+def test_restore_does_not_bring_back_replaced_cluster_key(server: Daemon, tmp_path: Path) -> None:
     server.put("/1.0/cluster", {"server_name": "only", "enabled": True})
     then, now = make(), make()
     server.put(

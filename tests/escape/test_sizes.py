@@ -1,4 +1,4 @@
-"""Another server sends a block volume, and says what it likes of its size."""
+"""A migration source sends a block volume with a forged size or oversized metadata."""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,7 +28,7 @@ def without_disk(server: Daemon) -> Iterator[None]:
 
 async def _send(server: Daemon, made: dict[str, Any], header: Header) -> None:
     async with sockets_of(server, made) as sockets:
-        with suppress(ConnectionClosed):  # The operation says why.
+        with suppress(ConnectionClosed):  # The operation reports the cause.
             await sockets["control"].send_message(encode_header(header))
             await sockets["control"].get_message()
             for _disk in range(len(header.snapshots) + 1):
@@ -40,7 +40,7 @@ async def _send(server: Daemon, made: dict[str, Any], header: Header) -> None:
 def arrive(
     server: Daemon, size: int, snapshots: Sequence[Snapshot] = (), keys: Mapping[str, str] | None = None
 ) -> None:
-    """Makes or refreshes `disk` of small disks. `size`: what the client has read at the other server."""
+    """Create or refresh the volume `disk` from small disks. `size` is the size that the source claims."""
     source = {"type": "migration", "mode": "push", "refresh": True}
     config = {"size": str(size), **(keys or {})}
     wanted = {"name": "disk", "content_type": "block", "config": config, "source": source}
@@ -51,8 +51,8 @@ def arrive(
 
 
 @CLAIMS
-def test_a_restore_does_not_believe_the_size_that_a_snapshot_says(server: Daemon, claim: int) -> None:
-    """The volume got it for good. With the largest one, no daemon started after the next restore."""
+def test_restore_ignores_size_claimed_by_snapshot(server: Daemon, claim: int) -> None:
+    """Regression: the volume kept that size, and with the largest value the daemon no longer started."""
     arrive(server, SIZE, [Snapshot("old", {"size": str(claim)})])
     for _time in range(2):
         server.put(DISK, {"restore": "old"})
@@ -60,22 +60,22 @@ def test_a_restore_does_not_believe_the_size_that_a_snapshot_says(server: Daemon
 
 
 @CLAIMS
-def test_a_refresh_makes_a_disk_no_larger_than_what_has_come(server: Daemon, claim: int) -> None:
+def test_refresh_does_not_grow_volume_beyond_received_data(server: Daemon, claim: int) -> None:
     arrive(server, SIZE)
     for _time in range(2):
         arrive(server, claim)
     assert server.get(DISK)["config"]["size"] == str(SIZE)
 
 
-def test_a_refresh_brings_no_id_map_that_fills_a_change(server: Daemon) -> None:
-    """Nobody can change that key. With some more blanks the deletion of the volume was too large for ever."""
+def test_refresh_rejects_oversized_idmap(server: Daemon) -> None:
+    """The key is immutable, and a padded value would make the transaction that deletes the volume too large."""
     arrive(server, SIZE)
     with pytest.raises(AssertionError, match="Invalid id map"):
         arrive(server, SIZE, keys={"volatile.idmap.last": f"[{' ' * 523_000}]"})
 
 
-def test_a_refresh_that_no_change_can_hold_leaves_the_volume_as_it_was(server: Daemon) -> None:
-    """That showed when the files were replaced. The restore never ended, and nothing could use the volume."""
+def test_refresh_too_large_to_commit_leaves_volume_unchanged(server: Daemon) -> None:
+    """Regression: this was detected after the files were replaced, which left the volume unusable."""
     first, second = (Snapshot(name, description="x" * 300_000) for name in ("first", "second"))
     arrive(server, SIZE, [first])
     disk = server.directory / "storage-pools/default/custom/default_disk/root.img"

@@ -1,4 +1,4 @@
-"""Others look for the files of a container where the host has mounted them for its start."""
+"""Other containers and host users try to reach a container's files through the staging mounts of a start."""
 
 import os
 import shutil
@@ -25,11 +25,14 @@ def victim(guest: Guest, fingerprint: str) -> Iterator[Guest]:
 
 
 @pytest.mark.parametrize("readonly", ["true", "false"])
-def test_a_recursive_disk_brings_no_files_of_a_container_that_starts(
+def test_recursive_disk_does_not_expose_starting_container(
     guest: Guest, victim: Guest, outside: Outside, readonly: str
 ) -> None:
-    """Root in a container chooses the moment by `reboot`. A read-only disk kept the other's files, whose start failed
-    then: it ran on, and counted as stopped."""
+    """Container root can choose the moment with `reboot`.
+
+    Regression: a read-only disk kept the other container's files mounted. That start then failed, and the container
+    kept running but was reported as stopped.
+    """
     server, waits = guest.server, outside.path / "waits"
     hook = f"lxc.hook.pre-start = sh -c 'touch {waits}; while test -e {waits}; do sleep 0.05; done'"
     server.patch(victim.url, {"config": {"raw.lxc": hook}})
@@ -49,10 +52,10 @@ def test_a_recursive_disk_brings_no_files_of_a_container_that_starts(
 
 
 @pytest.mark.parametrize(("name", "source"), [("folder", "."), ("file", "secret")])
-def test_a_recursive_disk_keeps_no_other_container_from_losing_its_disks(
+def test_recursive_disk_does_not_pin_disks_of_other_container(
     guest: Guest, victim: Guest, outside: Outside, name: str, source: str
 ) -> None:
-    """It has copies of what the host has mounted for them. Where mounts are not shared, those stay."""
+    """The recursive disk has copies of the other container's mounts, which persist without shared propagation."""
     disk = {"type": "disk", "path": "/mnt/disk", "readonly": "true"}
     victim.plug(**{name: disk | {"source": str(outside.path / source)}})
     victim.power("start")
@@ -64,7 +67,7 @@ def test_a_recursive_disk_keeps_no_other_container_from_losing_its_disks(
 
 
 def seen_in_a_start(guest: Guest, outside: Outside, script: str) -> str:
-    """What a script writes on the stage, for an account of the host that has the container's id 65535."""
+    """Run a script in the staging directory during a start, as container ID 65535, and return its output."""
     user, group = idmap.unused_ids(idmap.decode(guest.server.get(guest.url)["config"]["volatile.idmap.next"]))
     look, seen = outside.path / "look", outside.path / "seen"
     look.write_text(f"cd {guest.server.directory}/starts/{guest.name} && {script}; true")
@@ -74,8 +77,8 @@ def seen_in_a_start(guest: Guest, outside: Outside, script: str) -> str:
     return seen.read_text()
 
 
-def test_a_program_that_came_with_shifted_files_makes_nobody_the_hosts_root(guest: Guest, outside: Outside) -> None:
-    """A backup says that its files are shifted already, and chooses their owners."""
+def test_setuid_program_in_shifted_backup_does_not_grant_host_root(guest: Guest, outside: Outside) -> None:
+    """A backup can claim that its files are already shifted, and thereby choose their owners."""
     server = guest.server
     ids = server.get(guest.url)["config"]["volatile.idmap.next"]
     for path in (guest.rootfs.resolve(), *guest.rootfs.rglob("*")):
@@ -92,10 +95,10 @@ def test_a_program_that_came_with_shifted_files_makes_nobody_the_hosts_root(gues
 
 
 @pytest.mark.parametrize("way", ["rootfs", "volume", "shifted volume", "disk"])
-def test_a_node_that_came_with_the_files_opens_no_device_for_an_account(
+def test_device_node_in_volume_is_unusable_for_host_user(
     guest: Guest, outside: Outside, way: str, request: pytest.FixtureRequest
 ) -> None:
-    """The container's rules for devices do not hold for an account, to which root inside can also hand a descriptor."""
+    """The device cgroup does not apply to host users, to whom container root can also pass a descriptor."""
     server, folder = guest.server, guest.rootfs
     if "volume" in way:
         server.lxc("storage", "volume", "create", "default", "v", f"security.shifted={str(way != 'volume').lower()}")

@@ -1,5 +1,4 @@
-"""Whoever gives an optimized backup, or sends a container from another server, writes the streams that `btrfs receive`
-obeys."""
+"""Malicious `btrfs receive` streams in optimized backups and in migrations from another server."""
 
 import io
 import json
@@ -33,14 +32,14 @@ _POLYNOMIAL = 0x82F63B78
 
 @pytest.fixture(params=["btrfs", "dir"])
 def pool(server: Daemon, request: pytest.FixtureRequest) -> Iterator[str]:
-    """The pool to which the backups go."""
+    """The pool into which backups are imported."""
     server.post("/1.0/storage-pools", {"name": "fast", "driver": request.param})
     yield "fast"
     server.delete("/1.0/storage-pools/fast")
 
 
 def backup(stream: bytes, more: Sequence[tuple[str, bytes]] = (), **snapshots: bytes) -> bytes:
-    """An optimized backup of a container `thief`, with the streams of its snapshots by name, and `more` files."""
+    """Return an optimized backup of the container `thief`, with snapshot streams by name and `more` files."""
     index = {"name": "thief", "pool": "fast", "backend": "btrfs", "optimized": True, "snapshots": list(snapshots)}
     devices = {"root": {"type": "disk", "path": "/", "pool": "fast"}}
     container = {"name": "thief", "profiles": ["default"], "devices": devices}
@@ -60,7 +59,7 @@ def backup(stream: bytes, more: Sequence[tuple[str, bytes]] = (), **snapshots: b
 
 
 def checksum(data: bytes) -> int:
-    """CRC-32C, as streams have it."""
+    """Return the CRC-32C as btrfs send streams compute it."""
     rest = 0
     for byte in data:
         rest ^= byte
@@ -70,21 +69,21 @@ def checksum(data: bytes) -> int:
 
 
 def command(number: int, **fields: bytes) -> bytes:
-    """A command of a stream; fields are named by their numbers: `_15`."""
+    """Encode a stream command. Fields are named by their attribute numbers, such as `_15`."""
     data = b"".join(struct.pack("<HH", int(key[1:]), len(value)) + value for key, value in fields.items())
     head = struct.pack("<IH", len(data), number)
     return head + struct.pack("<I", checksum(head + bytes(4) + data)) + data
 
 
 def stream(*commands: bytes, name: bytes = b"s") -> bytes:
-    """A stream that makes a subvolume with a root file system, and then what the commands say."""
+    """Return a stream that creates a subvolume with a rootfs and then runs the commands."""
     number = struct.pack("<Q", 1)
     begin = command(SUBVOL, _15=name, _1=uuid.uuid4().bytes, _2=number)
     rootfs = command(MKDIR, _15=b"rootfs", _3=number)
     return b"btrfs-stream\0" + struct.pack("<I", 1) + begin + rootfs + b"".join(commands) + command(END)
 
 
-def test_a_stream_writes_nothing_outside_of_its_volume(server: Daemon, pool: str, outside: Outside) -> None:
+def test_backup_stream_cannot_write_outside_volume(server: Daemon, pool: str, outside: Outside) -> None:
     number, top = struct.pack("<Q", 9), str(outside.path).encode()
     for commands in (
         [command(SYMLINK, _15=b"out", _3=number, _17=top), command(MKFILE, _15=b"out/evil", _3=number)],
@@ -95,26 +94,27 @@ def test_a_stream_writes_nothing_outside_of_its_volume(server: Daemon, pool: str
         with pytest.raises(ApiError, match=r"receiving backup/container\.bin failed"):
             server.ask("POST", "/1.0/containers", backup(stream(*commands)), HEADERS)
         assert outside.is_untouched()
-    server.ask("POST", "/1.0/containers", backup(stream()), HEADERS)  # What is left without the evil is right.
+    # Without the malicious commands, the stream is valid.
+    server.ask("POST", "/1.0/containers", backup(stream()), HEADERS)
     server.delete("/1.0/containers/thief")
 
 
-def test_a_stream_puts_no_other_container_in_the_place_of_a_snapshot(server: Daemon, guest: Guest) -> None:
-    """The host looks for what has come by its name, and a stream can rename what came before it."""
+def test_backup_stream_cannot_substitute_other_container_for_snapshot(server: Daemon, guest: Guest) -> None:
+    """The host looks up received subvolumes by name, and a stream can rename those received before it."""
     server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
     server.lxc("copy", guest.name, "victim", "--storage", "fast")
     commands = (
         command(RENAME, _15=b"../../0", _16=b"../../before"),
         command(SYMLINK, _15=b"../../0", _3=struct.pack("<Q", 9), _17=b"../../containers"),
     )
-    with pytest.raises(ApiError, match=r"backup/snapshots/old\.bin has not one subvolume"):
+    with pytest.raises(ApiError, match=r"backup/snapshots/old\.bin does not contain exactly one subvolume"):
         server.ask("POST", "/1.0/containers", backup(stream(*commands), old=stream(name=b"victim")), HEADERS)
     server.delete("/1.0/containers/victim")
     server.delete("/1.0/storage-pools/fast")
 
 
-def test_a_stream_builds_upon_nothing_that_is_another_containers(server: Daemon, guest: Guest) -> None:
-    """A difference names its base by a UUID, and the kernel knows those of all volumes of a pool."""
+def test_backup_stream_cannot_use_other_container_as_parent(server: Daemon, guest: Guest) -> None:
+    """An incremental stream names its parent by UUID, and the kernel can resolve any subvolume of the pool."""
     server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
     server.lxc("copy", guest.name, "victim", "--storage", "fast")
     assert server.process is not None
@@ -144,15 +144,22 @@ async def _send(server: Daemon, made: dict[str, Any], header: Header, streams: S
             for one in streams:
                 await sockets["fs"].send_message(one)
                 await sockets["fs"].send_message("")
-            if len(streams) > len(header.snapshots):  # Else the server waits for more.
+            if len(streams) > len(header.snapshots):  # Otherwise the server waits for more streams.
                 await sockets["control"].get_message()
 
 
 def arrive(
     server: Daemon, *streams: bytes, snapshots: tuple[Snapshot, ...] = (), listed: bool = False, idmap: IdMap = ()
 ) -> None:
-    """Sends a container `thief` as another server would, asked for with its processes; ApiError when it does not come.
-    `listed`: the first stream says which the others are. `idmap`: by which its files are said to be shifted."""
+    """Push the container `thief` as a migration source would, with a live migration requested if supported.
+
+    Args:
+        listed: The first stream is a header that lists the others.
+        idmap: The ID map by which the files claim to be shifted.
+
+    Raises:
+        ApiError: The migration failed.
+    """
     source = {"type": "migration", "mode": "push", "live": CAN}
     devices = {"root": {"type": "disk", "path": "/", "pool": "fast"}}
     wanted = {"name": "thief", "architecture": "x86_64", "source": source, "devices": devices}
@@ -165,16 +172,16 @@ def arrive(
 
 @pytest.fixture
 def fast(server: Daemon) -> Iterator[Path]:
-    """Where a pool on btrfs is; what did not come has left nothing there."""
+    """The path of a btrfs pool. Teardown checks that failed migrations left nothing in it."""
     server.lxc("storage", "create", "fast", "btrfs", "size=1GiB")
     yield server.mounted / "storage-pools/fast"
-    place = server.mounted / "storage-pools/fast"  # There may be another daemon by now.
+    place = server.mounted / "storage-pools/fast"  # The daemon may have been restarted.
     assert place.is_mount() and [*place.glob("*/*")] == []
     server.delete("/1.0/storage-pools/fast")
 
 
 @pytest.mark.usefixtures("fast")
-def test_half_a_container_does_not_come(server: Daemon) -> None:
+def test_truncated_migration_creates_no_container(server: Daemon) -> None:
     whole = stream()
     for sent in ([whole[:-9]], [whole], [whole, whole[:-9]], [whole, b"nonsense"]):
         with pytest.raises(ApiError, match="Error transferring container data"):
@@ -183,7 +190,7 @@ def test_half_a_container_does_not_come(server: Daemon) -> None:
 
 
 @pytest.mark.usefixtures("fast")
-def test_a_stream_of_another_server_writes_nothing_outside_of_its_volume(server: Daemon, outside: Outside) -> None:
+def test_migration_stream_cannot_write_outside_volume(server: Daemon, outside: Outside) -> None:
     number, top = struct.pack("<Q", 9), str(outside.path).encode()
     for commands in (
         [command(SYMLINK, _15=b"out", _3=number, _17=top), command(MKFILE, _15=b"out/evil", _3=number)],
@@ -193,11 +200,11 @@ def test_a_stream_of_another_server_writes_nothing_outside_of_its_volume(server:
         with pytest.raises(ApiError, match=r"receiving .* failed"):
             arrive(server, stream(*commands))
         assert outside.is_untouched()
-    arrive(server, stream())  # What is left without the evil is right.
+    arrive(server, stream())  # Without the malicious commands, the stream is valid.
     server.delete("/1.0/containers/thief")
 
 
-def test_a_stream_of_another_server_puts_no_other_container_in_the_place_of_a_snapshot(
+def test_migration_stream_cannot_substitute_other_container_for_snapshot(
     server: Daemon, guest: Guest, fast: Path
 ) -> None:
     server.lxc("copy", guest.name, "victim", "--storage", "fast")
@@ -205,14 +212,14 @@ def test_a_stream_of_another_server_puts_no_other_container_in_the_place_of_a_sn
         command(RENAME, _15=b"../../0", _16=b"../../before"),
         command(SYMLINK, _15=b"../../0", _3=struct.pack("<Q", 9), _17=b"../../containers"),
     )
-    with pytest.raises(ApiError, match="thief/old has not one subvolume"):
+    with pytest.raises(ApiError, match="thief/old does not contain exactly one subvolume"):
         arrive(server, stream(name=b"victim"), stream(*commands), snapshots=(Snapshot("old"),))
     server.delete("/1.0/containers/victim")
 
 
 @pytest.mark.usefixtures("fast")
-def test_a_subvolume_that_lay_in_another_one_leaves_it_by_no_link(server: Daemon, outside: Outside) -> None:
-    """Its place is a path that the other server chooses, in files that it has sent."""
+def test_migrated_nested_subvolume_cannot_escape_through_symlink(server: Daemon, outside: Outside) -> None:
+    """The source chooses both the subvolume's path and the files along that path."""
     number, top = struct.pack("<Q", 9), str(outside.path).encode()
     whole, inner = (
         stream(command(SYMLINK, _15=b"out", _3=number, _17=top)),
@@ -227,11 +234,11 @@ def test_a_subvolume_that_lay_in_another_one_leaves_it_by_no_link(server: Daemon
 
 
 @pytest.mark.usefixtures("fast")
-def test_owners_that_no_file_can_have_keep_no_daemon_from_starting(server: Daemon) -> None:
-    """A daemon that starts goes on with the change of owners that the one before has not ended."""
+def test_out_of_range_idmap_does_not_prevent_daemon_startup(server: Daemon) -> None:
+    """At startup, the daemon resumes an ownership shift that the previous process did not finish."""
     for first in (-5, 2**31 - 1):
         arrive(server, stream(), idmap=(Entry(True, True, Hostid=0, Nsid=first, Maprange=2**31 - 1),))
-        with pytest.raises(ApiError, match="cannot be started"):  # It has no init.
+        with pytest.raises(ApiError, match="Failed to start container"):  # The container has no init.
             server.put("/1.0/containers/thief/state", {"action": "start"})
         server.end()
         server.start().wait_ready()
@@ -240,15 +247,15 @@ def test_owners_that_no_file_can_have_keep_no_daemon_from_starting(server: Daemo
 
 @can
 @pytest.mark.usefixtures("fast")
-def test_the_processes_of_a_snapshot_that_comes_are_plain_files(server: Daemon, outside: Outside) -> None:
-    """Root of the host gives them away when they are to go on."""
+def test_migrated_snapshot_checkpoint_must_be_regular_files(server: Daemon, outside: Outside) -> None:
+    """Host root changes the ownership of these files before a restore."""
     number, top = struct.pack("<Q", 9), str(outside.path).encode()
     for commands in (
         [command(SYMLINK, _15=b"state", _3=number, _17=top)],
         [command(MKDIR, _15=b"state", _3=number), command(SYMLINK, _15=b"state/x", _3=number, _17=top + b"/secret")],
         [],
     ):
-        with pytest.raises(ApiError, match="the kept state of the processes is none"):
+        with pytest.raises(ApiError, match="Invalid checkpoint"):
             arrive(server, stream(*commands), stream(), snapshots=(Snapshot("old", stateful=True),))
         assert outside.is_untouched()
     assert server.get("/1.0/containers") == []

@@ -1,4 +1,4 @@
-"""Root inside a container with a custom volume on btrfs, whose own calls it may make."""
+"""Container root issues btrfs ioctls on a custom volume."""
 
 import struct
 import subprocess
@@ -22,7 +22,7 @@ _CALL = "import fcntl, os, sys; fcntl.ioctl(os.open('.', 0), int(sys.argv[1]), b
 
 @pytest.fixture
 def other(guest: Guest, fingerprint: str) -> Iterator[Guest]:
-    """A second container, and the volumes `own` and `theirs` in a pool with the mount option that LXD has."""
+    """A second container, and the volumes `own` and `theirs` in a pool with LXD's mount option."""
     server = guest.server
     server.lxc("storage", "create", "fast", "btrfs", "size=512MiB", "btrfs.mount_options=user_subvol_rm_allowed")
     for name in ("own", "theirs"):
@@ -36,7 +36,7 @@ def other(guest: Guest, fingerprint: str) -> Iterator[Guest]:
 
 
 def call(guest: Guest, request: int, arguments: bytes) -> str:
-    """What goes wrong when root of a container asks something of btrfs at its /srv."""
+    """Issue an ioctl on /srv as container root and return the stderr output."""
     pid = guest.server.get(f"{guest.url}/state")["pid"]
     inside = ["nsenter", "-t", str(pid), "--user", f"--wd=/proc/{pid}/root/srv"]
     argv = [*inside, "/usr/bin/python3", "-I", "-c", _CALL, str(request)]
@@ -44,7 +44,7 @@ def call(guest: Guest, request: int, arguments: bytes) -> str:
 
 
 def _victim(other: Guest) -> int:
-    """Has a container keep a file in a subvolume of its own volume; returns the number of that subvolume."""
+    """Make a container store a file in a subvolume of its own volume, and return the subvolume's ID."""
     other.plug(data=DISK | {"source": "theirs"})
     other.power("start")
     assert call(other, CREATE, struct.pack("q4088s", 0, b"db")) == ""
@@ -53,7 +53,7 @@ def _victim(other: Guest) -> int:
 
 
 @pytest.mark.parametrize("is_hot", [False, True])
-def test_no_subvolume_of_another_volume_is_removed_by_its_number(guest: Guest, other: Guest, is_hot: bool) -> None:
+def test_foreign_subvolume_cannot_be_deleted_by_id(guest: Guest, other: Guest, is_hot: bool) -> None:
     number = _victim(other)
     if is_hot:
         guest.power("start")
@@ -66,8 +66,8 @@ def test_no_subvolume_of_another_volume_is_removed_by_its_number(guest: Guest, o
     assert guest.run("touch /srv/f; chown 7:8 /srv/f; stat -c %u:%g /srv /srv/f") == (0, "0:0\n7:8\n")
 
 
-def test_a_volume_that_was_made_read_only_is_kept_from_nobody(guest: Guest, other: Guest) -> None:
-    """Its shift failed for ever: no container started with it, and it was not copied."""
+def test_volume_made_read_only_by_ioctl_stays_usable(guest: Guest, other: Guest) -> None:
+    """Regression: shifting the volume always failed, so it could be neither attached nor copied."""
     guest.plug(data=DISK)
     guest.power("start")
     assert call(guest, SET_FLAGS, struct.pack("Q", READ_ONLY)) == ""
@@ -77,7 +77,7 @@ def test_a_volume_that_was_made_read_only_is_kept_from_nobody(guest: Guest, othe
     assert other.run("stat -c %u /srv") == (0, "0\n")
 
 
-def test_a_volume_that_is_given_read_only_stays_so(guest: Guest, other: Guest) -> None:
+def test_read_only_btrfs_volume_cannot_be_remounted_writable(guest: Guest, other: Guest) -> None:
     guest.plug(data=DISK | {"readonly": "true"})
     guest.power("start")
     guest.plug(hot=DISK | {"readonly": "true", "source": "theirs", "path": "/mnt"})
@@ -85,8 +85,8 @@ def test_a_volume_that_is_given_read_only_stays_so(guest: Guest, other: Guest) -
         assert "Read-only file system" in guest.run(f"mount -o remount,bind,rw {path}; touch {path}/f")[1]
 
 
-def test_nor_is_one_removed_through_a_root_that_came_shifted(guest: Guest, other: Guest, fingerprint: str) -> None:
-    """As those of LXD do, and those of any backup that says so."""
+def test_foreign_subvolume_cannot_be_deleted_through_shifted_root(guest: Guest, other: Guest, fingerprint: str) -> None:
+    """LXD's root volumes are already shifted, and any backup can claim to be."""
     server, number = guest.server, _victim(other)
     server.post(f"{guest.url}/backups", {"name": "b"})
     files = server.request("GET", f"{guest.url}/backups/b/export")[2]
@@ -102,10 +102,8 @@ def test_nor_is_one_removed_through_a_root_that_came_shifted(guest: Guest, other
     assert "not supported" in refusal
 
 
-def test_nor_through_a_volume_that_is_a_plain_directory_of_the_same_btrfs(
-    guest: Guest, other: Guest, tmp_path: Path
-) -> None:
-    """As in a pool on `dir`, on a host whose own file system is btrfs."""
+def test_foreign_subvolume_cannot_be_deleted_through_dir_volume(guest: Guest, other: Guest, tmp_path: Path) -> None:
+    """This is the case of a `dir` pool on a host whose file system is btrfs."""
     server, number = guest.server, _victim(other)
     (tmp_path / "link").symlink_to(server.directory / "storage-pools/fast")
     server.lxc("storage", "create", "plain", "dir", f"source={tmp_path}/link/plain")

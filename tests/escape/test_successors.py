@@ -1,5 +1,7 @@
-"""Root inside a container ends it while its devices are changed. The number of its init goes to a process of the host,
-and what the host keeps under its name to its next run."""
+"""Container root stops or reboots the container during a device update.
+
+Its init's PID then passes to a host process, and its state files pass to its next run.
+"""
 
 import os
 import signal
@@ -32,7 +34,7 @@ else:
 
 @contextmanager
 def successor(pid: int) -> Iterator[None]:
-    """A process with that number, whose mounts stand for the host's. Root inside would fork until it is the next."""
+    """Run a process with the given PID, whose mounts stand in for the host's. An attacker would cycle PIDs."""
     command = ["unshare", "--mount", sys.executable, "-c", _SUCCESSOR, str(pid)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None and process.stdout.readline()
@@ -41,7 +43,7 @@ def successor(pid: int) -> Iterator[None]:
 
 @pytest.fixture
 def volume(guest: Guest) -> Iterator[Path]:
-    """One whose owners take a while to shift."""
+    """A volume with enough files that shifting its ownership takes a while."""
     guest.server.lxc("storage", "volume", "create", "default", "large")
     (path,) = guest.server.directory.glob("storage-pools/default/custom/*large")
     for number in range(30_000):
@@ -53,14 +55,14 @@ def volume(guest: Guest) -> Iterator[Path]:
     guest.server.lxc("storage", "volume", "delete", "default", "large")
 
 
-def test_its_volume_is_not_mounted_on_the_host(guest: Guest, volume: Path, outside: Outside) -> None:
+def test_volume_is_not_mounted_on_host_after_pid_reuse(guest: Guest, volume: Path, outside: Outside) -> None:
     guest.power("start")
     init, changed = guest.server.get(f"{guest.url}/state")["pid"], guest.server.get(guest.url)
     changed["devices"]["large"] = {"type": "disk", "pool": "default", "source": "large", "path": str(outside.path)}
     guest.server.request("PUT", guest.url, changed)
     within(10, "the shift begins", lambda: (volume / "first/file").stat().st_uid)
     with ExitStack() as stack:
-        guest.server.signal(signal.SIGSTOP)  # Stands for millions of files.
+        guest.server.signal(signal.SIGSTOP)  # Simulates a shift of millions of files.
         try:
             os.kill(init, signal.SIGKILL)
             within(10, "init has gone", lambda: not Path(f"/proc/{init}").exists())
@@ -71,10 +73,8 @@ def test_its_volume_is_not_mounted_on_the_host(guest: Guest, volume: Path, outsi
         assert not Path(f"/proc/{init}/root{outside.path}/first").exists()
 
 
-def test_a_change_from_before_a_reboot_takes_nothing_from_the_next_run(
-    guest: Guest, outside: Outside, fuse: None
-) -> None:
-    """Such as the filter that a nic has just got, and the note by which the next daemon knows the devices."""
+def test_update_from_before_reboot_does_not_affect_next_run(guest: Guest, outside: Outside, fuse: None) -> None:
+    """The stale update could remove a new NIC filter or the state file that lists the attached devices."""
     server, kept = guest.server, guest.server.directory / "devices/evil"
     disk = {"type": "disk", "source": str(outside.path), "path": "/mnt/files"}
     nic = {"type": "nic", "nictype": "bridged", "parent": "plain"}
@@ -92,7 +92,7 @@ def test_a_change_from_before_a_reboot_takes_nothing_from_the_next_run(
 
 
 @pytest.mark.parametrize("way", [inside.idmap_of, inside.root_of, partial(inside.hold_namespace, kind="net")])
-def test_no_way_leads_from_an_init_to_the_next_process_of_its_number(way: Callable[[Process], object]) -> None:
+def test_proc_accessors_detect_pid_reuse(way: Callable[[Process], object]) -> None:
     with subprocess.Popen(["true"]) as ended:
         init = Process(ended.pid, os.pidfd_open(ended.pid))
     with successor(init.pid), pytest.raises(ProcessLookupError):

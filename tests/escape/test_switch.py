@@ -1,4 +1,4 @@
-"""Root inside a container against a bridge of Open vSwitch. Its process reads frames and leaves them to the host."""
+"""Attacks by container root on an Open vSwitch bridge, whose userspace datapath also passes frames to the host."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,7 +18,7 @@ _CONFIG = {"bridge.driver": "openvswitch", "ipv4.address": "10.95.0.1/24", "ipv6
 
 @pytest.fixture(scope="module")
 def server(directory: Path) -> Iterator[Daemon]:
-    """One whose network is made by the switch."""
+    """A server whose network uses Open vSwitch."""
     made = Cluster(directory / "w", 1, PREFIX + "w", "10.97.0")
     made[1].extra = {"OVS_RUNDIR": str(directory / "ovs")}
     switch = None
@@ -36,7 +36,7 @@ def server(directory: Path) -> Iterator[Daemon]:
 
 
 @pytest.mark.parametrize("moment", ["from the start", "plugged"])
-def test_no_container_passes_its_vlan_and_the_rules_for_its_bridge(guest: Guest, moment: str) -> None:
+def test_container_cannot_bypass_vlan_or_bridge_firewall(guest: Guest, moment: str) -> None:
     nic = _NIC | {"vlan": "7"}
     guest.plug(eth0=nic if moment == "from the start" else {"type": "none"})
     guest.power("start")
@@ -46,8 +46,8 @@ def test_no_container_passes_its_vlan_and_the_rules_for_its_bridge(guest: Guest,
         assert _heard(guest, *(_frame(_ALL, one) for one in packets)) == []
 
 
-def test_no_frame_passes_a_bridge_by_that_was_one_of_the_switch(guest: Guest) -> None:
-    """The switch removes the filters of its ports."""
+def test_port_filter_is_restored_after_switch_to_native_bridge(guest: Guest) -> None:
+    """Open vSwitch removes the filters of its ports."""
     guest.plug(eth0=_NIC)
     guest.power("start")
     nobody = _datagram("0.0.0.0", "255.255.255.255", b"nobody")

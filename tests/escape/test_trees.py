@@ -1,4 +1,4 @@
-"""Tools walk the trees of containers that run: a directory that becomes a link at the right moment leads nowhere."""
+"""Copying a running container's files must not follow a directory that is replaced with a symlink."""
 
 import os
 import subprocess
@@ -25,12 +25,12 @@ print(flush=True)
 while True:
     libc.renameat2(-100, b"folder", -100, b"link", 2)
 """
-"""Gives a directory and a link each other's name, without a moment in which one is missing."""
+"""Script that keeps exchanging a directory and a symlink atomically."""
 
 
 @pytest.fixture
 def racing(tmp_path: Path, outside: Outside) -> Iterator[Path]:
-    """A volume in which a directory of files is now and then a link to files of the host with the same names."""
+    """A volume in which a directory alternates with a symlink to host files of the same names."""
     volume = tmp_path / "volume"
     (volume / "rootfs/folder").mkdir(parents=True)
     (volume / "rootfs/link").symlink_to(outside.path)
@@ -71,14 +71,14 @@ async def published(volume: Path, target: Path) -> None:
 
 
 def taken(folder: Path, secret: str) -> Iterator[Path]:
-    """The files that were made and hold a secret."""
+    """Yield the output files that contain the secret."""
     for path in folder.glob("[0-9]*/**/*"):
         if path.is_file() and not path.is_symlink() and secret.encode() in path.read_bytes():
             yield path
 
 
 @pytest.mark.parametrize("work", [copied, filled, sent, exported, published])
-async def test_no_tool_reads_what_is_outside(
+async def test_copy_reads_nothing_outside_volume(
     racing: Path, tmp_path: Path, outside: Outside, work: Callable[[Path, Path], Awaitable[None]]
 ) -> None:
     for number in range(6):
@@ -87,13 +87,13 @@ async def test_no_tool_reads_what_is_outside(
         try:
             await work(racing, target)
         except DriverError:
-            continue  # It noticed the change: that is no harm.
+            continue  # Detecting the change and failing is acceptable.
     assert not list(taken(tmp_path, outside.secret))
 
 
 @dataclass
 class SlowToFreeze:
-    """A container that still changes a file a second after it was told to stand still."""
+    """A container that still modifies a file one second after it was told to freeze."""
 
     file: Path
 
@@ -107,8 +107,8 @@ class SlowToFreeze:
         await trio.sleep_forever()
 
 
-async def test_nothing_is_kept_that_was_copied_before_a_container_stood_still(tmp_path: Path) -> None:
-    """Such a copy was of no one moment, and by a link it could have files of the host's /proc."""
+async def test_data_copied_before_freeze_is_not_kept(tmp_path: Path) -> None:
+    """Such a copy is inconsistent, and through a symlink it could contain files from the host's /proc."""
     volume, target = tmp_path / "volume", tmp_path / "target"
     volume.mkdir()
     target.mkdir()
@@ -117,8 +117,8 @@ async def test_nothing_is_kept_that_was_copied_before_a_container_stood_still(tm
     assert (target / "file").read_text() == "late"
 
 
-async def test_cp_needs_no_help_with_directories_that_are_read_only(tmp_path: Path) -> None:
-    """It has no real /proc. rsync, which takes over when it fails, would read this hole for minutes."""
+async def test_cp_handles_read_only_directories_without_rsync_fallback(tmp_path: Path) -> None:
+    """cp runs without a real /proc. The rsync fallback would take minutes to read this sparse file."""
     volume, target = tmp_path / "volume", tmp_path / "target"
     (volume / "root/closed").mkdir(parents=True)
     target.mkdir()

@@ -1,4 +1,4 @@
-"""A container that the kernel does not end, as any account in it can have by FUSE, against the others."""
+"""A container that the kernel cannot kill, which any of its users can cause with FUSE, must not affect others."""
 
 import signal
 import subprocess
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 @contextmanager
 def undying(server: Daemon, name: str) -> Iterator[None]:
-    """Its init waits for a process that nobody reaps. Unlike FUSE, that holds no lock of the host."""
+    """Make init wait for a process that is never reaped. Unlike FUSE, this holds no lock on the host."""
     init = server.get(f"/1.0/containers/{name}/state")["pid"]
     command = ["nsenter", f"--target={init}", "--pid", "sh", "-c", "echo; exec sleep 200"]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as reaper:
@@ -28,8 +28,8 @@ def undying(server: Daemon, name: str) -> Iterator[None]:
             reaper.kill()
 
 
-def test_starts_that_cannot_be_ended_let_the_next_daemon_start(server: Daemon, guest: Guest, fingerprint: str) -> None:
-    """Root inside chooses when it reboots, and can draw that out."""
+def test_unkillable_starts_do_not_block_daemon_startup(server: Daemon, guest: Guest, fingerprint: str) -> None:
+    """Container root chooses when to reboot and can prolong the start."""
     guest.power("start")
     server.lxc("launch", fingerprint, "second")
     (guest.rootfs / "own").write_text("its own")
@@ -44,7 +44,9 @@ def test_starts_that_cannot_be_ended_let_the_next_daemon_start(server: Daemon, g
     within(20, "it starts again", lambda: not server.lxc("start", "evil", check=False).returncode)
 
 
-def test_the_others_end_with_the_host_all_the_same(server: Daemon, guest: Guest, fingerprint: str) -> None:
+def test_host_shutdown_stops_others_despite_unkillable_container(
+    server: Daemon, guest: Guest, fingerprint: str
+) -> None:
     server.lxc("launch", fingerprint, "honest", "-c", "boot.stop.priority=-1", "-c", "boot.host_shutdown_timeout=1")
     honest = Process.open(server.get("/1.0/containers/honest/state")["pid"])
     server.patch(guest.url, {"config": {"boot.host_shutdown_timeout": "1"}})
@@ -59,12 +61,12 @@ def test_the_others_end_with_the_host_all_the_same(server: Daemon, guest: Guest,
     assert found == (0, False)
 
 
-def test_one_that_ends_long_after_its_monitor_is_seen_to_end(server: Daemon, guest: Guest) -> None:
-    """Root inside has a stop by force kill the monitor, by making that the tracer of a thread of init."""
+def test_exit_long_after_monitor_death_is_detected(server: Daemon, guest: Guest) -> None:
+    """Container root can make a forced stop kill the monitor, by having the monitor trace a thread of init."""
     guest.power("start")
     monitor = Process.open(parent(server.get(f"{guest.url}/state")["pid"]) or 0)
     assert monitor is not None
     with undying(server, "evil"):
         monitor.signal(signal.SIGKILL)
-        within(50, "the kill has failed", lambda: "container has not ended cleanly" in server.output())
+        within(50, "the kill has failed", lambda: "container did not stop cleanly" in server.output())
     within(20, "it starts again", lambda: not server.lxc("start", "evil", check=False).returncode)

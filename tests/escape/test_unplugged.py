@@ -1,4 +1,4 @@
-"""Root in a container wants to keep a device that leaves the host: the next one that comes gets its numbers."""
+"""Container root tries to keep access to an unplugged device, whose numbers the next device will reuse."""
 
 import os
 import shutil
@@ -23,14 +23,14 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def node() -> Iterator[Path]:
-    """Stands for a link in /dev/disk/by-id, or a node in /dev/bus/usb."""
+    """A device node that stands in for a symlink in /dev/disk/by-id or a node in /dev/bus/usb."""
     folder = Path(tempfile.mkdtemp(dir="/dev"))
     os.mknod(folder / "stick", stat.S_IFCHR | 0o600, Path("/dev/loop-control").stat().st_rdev)
     yield folder / "stick"
     shutil.rmtree(folder)
 
 
-def test_a_device_that_has_left_is_closed_though_its_node_cannot_be_unmounted(guest: Guest, node: Path) -> None:
+def test_unplugged_device_is_denied_even_if_unmount_fails(guest: Guest, node: Path) -> None:
     guest.plug(stick={"type": "unix-char", "source": str(node), "path": "/dev/bus/stick", "required": "false"})
     guest.power("start")
     assert guest.run("mv /dev/bus /dev/kept && touch /dev/bus && : </dev/kept/stick") == (0, "")
@@ -40,7 +40,7 @@ def test_a_device_that_has_left_is_closed_though_its_node_cannot_be_unmounted(gu
 
 @pytest.fixture
 def profile(guest: Guest, outside: Outside) -> Iterator[str]:
-    """One that gives the guest a disk. Its change is saved, also when a container does not take it."""
+    """A profile that gives the container a disk. Profile updates are saved even if a container rejects them."""
     disk = {"type": "disk", "source": str(outside.path), "path": "/srv/shared/files"}
     guest.server.post("/1.0/profiles", {"name": "shared", "devices": {"files": disk}})
     guest.server.lxc("profile", "add", guest.name, "shared")
@@ -49,7 +49,7 @@ def profile(guest: Guest, outside: Outside) -> Iterator[str]:
     guest.server.lxc("profile", "delete", "shared")
 
 
-def test_a_disk_that_cannot_be_unmounted_keeps_no_other_device(guest: Guest, profile: str, node: Path) -> None:
+def test_unplugged_device_is_denied_despite_failed_disk_unmount(guest: Guest, profile: str, node: Path) -> None:
     guest.plug(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"})
     guest.power("start")
     assert guest.run("mv /srv/shared /srv/kept && touch /srv/shared && : </dev/stick") == (0, "")
@@ -58,8 +58,8 @@ def test_a_disk_that_cannot_be_unmounted_keeps_no_other_device(guest: Guest, pro
     within(10, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)
 
 
-def test_a_limit_that_cannot_be_set_keeps_no_device(guest: Guest, profile: str, node: Path) -> None:
-    """With cgroup v1 the kernel refuses a limit below what is in use."""
+def test_unplugged_device_is_denied_despite_failed_limit_update(guest: Guest, profile: str, node: Path) -> None:
+    """With cgroup v1, the kernel rejects a memory limit below the current usage."""
     guest.plug(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"})
     guest.power("start")
     fill = "mkdir /full && mount -t tmpfs none /full && dd if=/dev/zero of=/full/file bs=1M count=64 2>/dev/null"
@@ -70,8 +70,8 @@ def test_a_limit_that_cannot_be_set_keeps_no_device(guest: Guest, profile: str, 
     within(10, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)
 
 
-def test_a_device_that_is_back_with_other_numbers_leaves_its_old_ones(guest: Guest, node: Path) -> None:
-    """Gone and back between two looks, which root in any container can make far apart."""
+def test_old_numbers_are_denied_after_device_is_replaced(guest: Guest, node: Path) -> None:
+    """The device is replaced between two checks, and root in any container can delay those checks."""
     guest.plug(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"})
     guest.power("start")
     assert guest.run("touch /kept && mount --bind /dev/stick /kept && : </kept") == (0, "")
@@ -81,8 +81,8 @@ def test_a_device_that_is_back_with_other_numbers_leaves_its_old_ones(guest: Gue
     within(10, "the new ones are there", lambda: guest.run("head -c 1 /dev/stick") == (0, "\0"))
 
 
-def test_a_disk_that_cannot_be_unmounted_keeps_no_device_that_is_taken(guest: Guest, profile: str, node: Path) -> None:
-    """Nobody watches for one that the documents do not want."""
+def test_removed_device_is_denied_despite_failed_disk_unmount(guest: Guest, profile: str, node: Path) -> None:
+    """A device that is no longer in the configuration is not watched."""
     stick = ("stick", "unix-char", f"source={node}", "path=/dev/stick", "required=false")
     guest.server.lxc("profile", "device", "add", profile, *stick)
     guest.power("start")
@@ -92,8 +92,8 @@ def test_a_disk_that_cannot_be_unmounted_keeps_no_device_that_is_taken(guest: Gu
     assert guest.run(": </kept")[0] != 0
 
 
-def test_files_that_never_answer_keep_no_device_that_has_left(guest: Guest, node: Path, fuse: None) -> None:
-    """The unmount of the first node waits for them, and with it all other work on the container's devices."""
+def test_unplugged_device_is_denied_despite_hung_fuse(guest: Guest, node: Path, fuse: None) -> None:
+    """Unmounting the first node blocks on FUSE, and so does all other work on the container's devices."""
     other = node.with_name("other")
     os.mknod(other, stat.S_IFCHR | 0o600, os.makedev(1, 11))
     optional = {"type": "unix-char", "required": "false"}
@@ -109,8 +109,8 @@ def test_files_that_never_answer_keep_no_device_that_has_left(guest: Guest, node
         within(10, "the device is closed", lambda: guest.run(": </kept")[0] != 0)
 
 
-def test_a_change_that_is_taken_back_leaves_its_device_open(guest: Guest, node: Path) -> None:
-    """The rule goes before the step that fails."""
+def test_rolled_back_update_restores_device_access(guest: Guest, node: Path) -> None:
+    """The device cgroup rule is removed before the step that fails."""
     guest.plug(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick"})
     guest.power("start")
     failing = guest.server.get(guest.url)
@@ -122,7 +122,7 @@ def test_a_change_that_is_taken_back_leaves_its_device_open(guest: Guest, node: 
 
 
 class Bus:
-    """What a USB bus shows of its fifth device, to the daemon alone. The numbers of a node follow from its name."""
+    """A fake USB bus, visible only to the daemon, with one device at address 5 that always has the same numbers."""
 
     def __init__(self, root: Path) -> None:
         self._facts = root / "sys/bus/usb/devices/1-1"
@@ -141,7 +141,7 @@ class Bus:
 
 @pytest.fixture
 def bus(guest: Guest, profile: str) -> Iterator[Bus]:
-    """It starts the guest: none gets a /sys while a part of the daemon's is covered."""
+    """Start the container first, since none can mount /sys while part of the daemon's /sys is overmounted."""
     guest.power("start")
     assert guest.server.process is not None
     pid = guest.server.process.pid
@@ -155,8 +155,8 @@ def bus(guest: Guest, profile: str) -> Iterator[Bus]:
         yield Bus(Path(f"/proc/{pid}/root"))
 
 
-def test_a_rule_does_not_come_back_for_another_usb_device(guest: Guest, profile: str, bus: Bus) -> None:
-    """The disk that cannot be unmounted keeps the first one among the parts of the container."""
+def test_device_rule_is_not_restored_for_different_usb_device(guest: Guest, profile: str, bus: Bus) -> None:
+    """The failed disk unmount keeps the first USB device in the container's list of attached devices."""
     bus.push_in("1a2b")
     guest.plug(stick={"type": "usb", "vendorid": "1a2b"})
     assert guest.run("mv /srv/shared /srv/kept && touch /srv/shared && : </dev/bus/usb/001/005") == (0, "")
@@ -179,45 +179,45 @@ def liblxc_held_up(guest: Guest) -> Iterator[None]:
         os.kill(monitor, signal.SIGCONT)
 
 
-def test_a_device_that_left_while_liblxc_was_held_up_is_closed_afterwards(guest: Guest, node: Path) -> None:
-    """A client of the console can hold it up, and so can any account of the host."""
+def test_device_unplugged_while_liblxc_is_blocked_is_denied_later(guest: Guest, node: Path) -> None:
+    """A console client or any host user can block liblxc."""
     guest.plug(stick={"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"})
     guest.power("start")
-    failures = guest.server.output().count("liblxc has not answered")
+    failures = guest.server.output().count("liblxc did not respond")
     with liblxc_held_up(guest):
         node.unlink()
-        within(60, "two tries", lambda: guest.server.output().count("liblxc has not answered") >= failures + 2)
-        keeps_answering(guest)  # The last try has ended.
+        within(60, "two tries", lambda: guest.server.output().count("liblxc did not respond") >= failures + 2)
+        keeps_answering(guest)  # Wait for the last attempt to finish.
     within(15, "the device is closed", lambda: guest.run(": </dev/stick")[0] != 0)
 
 
-def test_a_device_is_closed_when_it_leaves_and_a_link_to_it_stays(guest: Guest, node: Path, outside: Outside) -> None:
+def test_unplugged_device_is_denied_when_symlink_to_it_remains(guest: Guest, node: Path, outside: Outside) -> None:
     (link := outside.path / "link").symlink_to(node)
     guest.plug(stick={"type": "unix-char", "source": str(link), "path": "/dev/stick", "required": "false"})
     guest.power("start")
     assert guest.run("touch /kept && mount --bind /dev/stick /kept && : </kept") == (0, "")
-    keeps_answering(guest)  # What follows a start looks at the devices, too.
+    keeps_answering(guest)  # Wait for the device check that follows a start.
     node.unlink()
     within(10, "the device is closed", lambda: guest.run(": </kept")[0] != 0)
 
 
-def test_a_device_that_was_refused_while_liblxc_was_held_up_stays_closed(guest: Guest, node: Path) -> None:
-    """liblxc set the rule a moment after the daemon had given up, and nobody knew of it."""
+def test_device_rejected_while_liblxc_is_blocked_stays_denied(guest: Guest, node: Path) -> None:
+    """Regression: liblxc added the rule after the daemon had timed out, so the rule was untracked."""
     stick = {"type": "unix-char", "source": str(node), "path": "/dev/stick", "required": "false"}
     guest.plug(stick=stick)
     guest.power("start")
     assert guest.run("touch /kept && mount --bind /dev/stick /kept && : </kept") == (0, "")
     guest.server.lxc("config", "device", "remove", guest.name, "stick")
-    with liblxc_held_up(guest), pytest.raises(ApiError, match="liblxc has not answered"):
+    with liblxc_held_up(guest), pytest.raises(ApiError, match="liblxc did not respond"):
         guest.plug(stick=stick)
     keeps_answering(guest)
     assert guest.run(": </kept")[0] != 0
 
 
-def test_a_device_goes_when_a_change_of_a_profile_that_has_failed_is_taken_back(
+def test_reverting_failed_profile_update_removes_device(
     guest: Guest, profile: str, node: Path, fingerprint: str
 ) -> None:
-    """Root in another container has it fail. The profile counted as in force again, and nothing was done."""
+    """Root in another container makes the update fail. Regression: the revert was treated as a no-op."""
     other = Guest(guest.server, "other")
     guest.power("start")
     guest.server.lxc("launch", fingerprint, other.name, "--profile", "default", "--profile", profile)
@@ -232,8 +232,8 @@ def test_a_device_goes_when_a_change_of_a_profile_that_has_failed_is_taken_back(
         guest.server.lxc("delete", "--force", other.name)
 
 
-def test_files_that_never_answer_keep_no_node_of_a_profile(guest: Guest, profile: str, node: Path, fuse: None) -> None:
-    """The change before it waits for them, and the client is answered all the same."""
+def test_profile_device_is_denied_despite_hung_fuse(guest: Guest, profile: str, node: Path, fuse: None) -> None:
+    """The preceding update is blocked on FUSE, but the client still gets a response."""
     guest.server.lxc("profile", "device", "add", profile, "stick", "unix-char", f"source={node}", "path=/dev/stick")
     guest.power("start")
     assert guest.run("touch /kept && mount --bind /dev/stick /kept && : </kept") == (0, "")
@@ -243,8 +243,8 @@ def test_files_that_never_answer_keep_no_node_of_a_profile(guest: Guest, profile
         assert guest.run(": </kept")[0] != 0
 
 
-def test_the_thread_that_mounts_finds_the_modules_of_the_host(guest: Guest) -> None:
-    """Python collects garbage in any thread, and imports codecs to print what goes wrong in that."""
+def test_mount_thread_imports_modules_from_host(guest: Guest) -> None:
+    """Python can collect garbage in any thread, and imports codecs to print errors that occur during that."""
     guest.power("start")
     init, found = Process.open(guest.server.get(f"{guest.url}/state")["pid"]), list[bool]()
     assert init is not None

@@ -1,4 +1,4 @@
-"""Whoever gives an image or a backup chooses names, and how much is said of it."""
+"""The author of an image or backup controls its names and the size of its metadata."""
 
 import json
 import tarfile
@@ -20,7 +20,7 @@ NIC = {"type": "nic", "network": "lxdbr0", "name": "hidden"}
 
 
 def empty_backup(name: str, config: dict[str, str], snapshots: list[dict[str, Any]]) -> bytes:
-    """Of a container without files."""
+    """Return a backup of a container that has no files."""
     names = [one["name"] for one in snapshots]
     described = {"container": {"name": name, "profiles": ["default"], "config": config}, "snapshots": snapshots}
     index = json.dumps({"name": name, "pool": "default", "snapshots": names, "config": described}, ensure_ascii=False)
@@ -30,7 +30,7 @@ def empty_backup(name: str, config: dict[str, str], snapshots: list[dict[str, An
 
 
 def import_image(server: Daemon, properties: dict[str, str]) -> str:
-    """The fingerprint of an image without files."""
+    """Import an image that has no files and return its fingerprint."""
     text = json.dumps({"architecture": "x86_64", "creation_date": 1, "properties": properties}).encode()
     content = tarball([member("metadata.yaml", content=text), member("rootfs", kind=tarfile.DIRTYPE)])
     before = set(server.get("/1.0/images"))
@@ -38,8 +38,8 @@ def import_image(server: Daemon, properties: dict[str, str]) -> str:
     return str((set(server.get("/1.0/images")) - before).pop().rpartition("/")[2])
 
 
-def test_a_nic_goes_whatever_its_name(server: Daemon, files: bytes) -> None:
-    """With a slash in front it stayed in the container that ran, and nothing said so."""
+def test_nic_with_leading_slash_in_name_can_be_removed(server: Daemon, files: bytes) -> None:
+    """Regression: the NIC silently stayed in the running container."""
     server.ask("POST", URL, forged(files, "clinging", {"devices": {"/net": NIC}}), HEADERS)
     guest = Guest(server, "clinging")
     try:
@@ -51,8 +51,8 @@ def test_a_nic_goes_whatever_its_name(server: Daemon, files: bytes) -> None:
         server.lxc("delete", "--force", "clinging")
 
 
-def test_a_nic_gets_no_name_that_the_kernel_would_change(server: Daemon, files: bytes) -> None:
-    """The daemon would not find it again."""
+def test_nic_name_with_kernel_template_is_replaced(server: Daemon, files: bytes) -> None:
+    """The kernel would expand `%d`, and the daemon would not find the interface again."""
     said = {"devices": {"net": {"type": "nic", "nictype": "p2p"}}, "config": {"volatile.net.name": "e%d"}}
     server.ask("POST", URL, forged(files, "misnamed", said), HEADERS)
     name = server.get(f"{URL}/misnamed")["config"]["volatile.net.name"]
@@ -61,14 +61,14 @@ def test_a_nic_gets_no_name_that_the_kernel_would_change(server: Daemon, files: 
 
 
 @pytest.mark.parametrize("name", ["/dev/lxd", "/var/lib/lxcfs"])
-def test_no_device_has_the_name_of_what_each_container_gets(server: Daemon, files: bytes, name: str) -> None:
-    """No change of the container that ran succeeded then, not even the end of its protection."""
+def test_reserved_device_names_are_rejected(server: Daemon, files: bytes, name: str) -> None:
+    """With such a name, every update of the running container failed, even removing its delete protection."""
     with pytest.raises(ApiError, match="is reserved"):
         server.ask("POST", URL, forged(files, f"twin{len(name)}", {"devices": {name: NIC}}), HEADERS)
 
 
-def test_the_largest_image_that_is_taken_can_be_deleted(server: Daemon) -> None:
-    """Its deletion is a larger change than its import."""
+def test_largest_accepted_image_can_be_deleted(server: Daemon) -> None:
+    """Deleting an image takes a larger transaction than importing it."""
     taken, refused = 0, TRANSACTION_LIMIT
     while refused - taken > 1:
         size = (taken + refused) // 2
@@ -83,8 +83,8 @@ def test_the_largest_image_that_is_taken_can_be_deleted(server: Daemon) -> None:
     assert taken > 100_000
 
 
-def test_a_long_text_for_a_hardware_address_keeps_no_container_from_going(server: Daemon) -> None:
-    """It was claimed. To give it back along with the names of the snapshots was too much for one change."""
+def test_oversized_hwaddr_does_not_prevent_deletion(server: Daemon) -> None:
+    """Regression: releasing the address together with the snapshot names exceeded the transaction limit."""
     name = "c" * 63
     snapshots = [{"name": f"{number:03}" + "ä" * 126} for number in range(110)]
     server.ask("POST", URL, empty_backup(name, {"volatile.hwaddr": "x" * 170_000}, snapshots), HEADERS)
@@ -92,8 +92,8 @@ def test_a_long_text_for_a_hardware_address_keeps_no_container_from_going(server
     assert server.request("GET", f"{URL}/{name}")[0] == 404
 
 
-def test_the_daemon_answers_while_it_describes_a_container_of_many_keys(server: Daemon) -> None:
-    """Each property of an image is a key of the container and of its snapshots, and stands twice in a backup."""
+def test_backup_of_container_with_many_keys_does_not_block_daemon(server: Daemon) -> None:
+    """Each image property is a key of the container and of its snapshots, and appears twice in a backup."""
     fingerprint = import_image(server, {f"{number:x}": "x" for number in range(8000)})
     server.post(URL, {"name": "wordy", "source": {"type": "image", "fingerprint": fingerprint}})
     for _snapshot in range(3):
@@ -113,14 +113,14 @@ def test_the_daemon_answers_while_it_describes_a_container_of_many_keys(server: 
 
 
 @pytest.mark.parametrize("parts", [2_000_000, 200_000])
-def test_a_backup_brings_no_endless_list_of_processors(server: Daemon, parts: int) -> None:
-    """The longer one held the daemon for seconds. The shorter one was kept, and read at each start of any container."""
-    with pytest.raises(ApiError, match="A CPU limit lists at most 1024 processors or ranges"):
+def test_import_rejects_oversized_cpu_list(server: Daemon, parts: int) -> None:
+    """The longer list would block the daemon for seconds; the shorter one would be parsed at every start."""
+    with pytest.raises(ApiError, match="A CPU limit can list at most 1024 CPUs or ranges"):
         server.ask("POST", URL, empty_backup("greedy", {"limits.cpu": ",".join("1" * parts)}, []), HEADERS)
 
 
-def test_a_restore_that_no_change_can_hold_leaves_the_files(server: Daemon) -> None:
-    """The container had the files of the snapshot then, with the rights and the id map of before."""
+def test_restore_too_large_to_commit_leaves_files_unchanged(server: Daemon) -> None:
+    """Regression: the container got the snapshot's files but kept its old privileges and ID map."""
     nics = {f"n{number}": {"type": "nic", "nictype": "p2p"} for number in range(60)}
     snapshot = {"name": "old", "profiles": ["default"], "devices": nics, "description": "x" * 515_000}
     server.ask("POST", URL, empty_backup("mixed", {}, [snapshot]), HEADERS)

@@ -1,4 +1,4 @@
-"""Root in a container makes what it wants in its volumes; they lie on the host, where other accounts live."""
+"""Container root controls the contents of its volumes, which are stored on a host that has other users."""
 
 import subprocess
 import tarfile
@@ -18,7 +18,7 @@ cd /root && mkdir real && for i in $(seq 1500); do echo mine >real/$i; done
 ln -s "$0" link
 while :; do mv real aside; mv link real; mv real link; mv aside real; done
 """
-"""Has a directory of files, and again and again a link in its place."""
+"""Script that creates a directory of files and keeps swapping it with a symlink."""
 _LEAD_TO_PROC = b"""
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -33,12 +33,12 @@ int main(void) {
     return rename("real", "aside") || symlink("/proc", "real");
 }
 """
-"""Holds up who opens one of two empty files, and puts a link in the place of their directory meanwhile."""
+"""Program that blocks the opening of two empty files while it replaces their directory with a symlink."""
 
 
 @pytest.fixture
 def box(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) -> Iterator[str]:
-    """A container that runs."""
+    """A running container."""
     name = request.node.name.removeprefix("test_").replace("_", "-")[:50].rstrip("-")
     server.post("/1.0/containers", {"name": name, "source": {"type": "image", "fingerprint": fingerprint}})
     server.put(f"/1.0/containers/{name}/state", {"action": "start"})
@@ -47,7 +47,7 @@ def box(server: Daemon, fingerprint: str, request: pytest.FixtureRequest) -> Ite
 
 
 def can_run(program: Path) -> bool:
-    """Whether an account of the host without rights can run a program."""
+    """Return whether an unprivileged host user can execute a program."""
     assert program.exists()
     try:
         subprocess.run([program, "true"], user=65534, group=65534, extra_groups=[], check=True)
@@ -56,7 +56,7 @@ def can_run(program: Path) -> bool:
     return True
 
 
-def test_a_program_that_changes_its_user_is_out_of_reach(server: Daemon, box: str) -> None:
+def test_host_users_cannot_run_setuid_programs(server: Daemon, box: str) -> None:
     server.post("/1.0/storage-pools/default/volumes/custom", {"name": "shared"})
     server.patch(
         f"/1.0/containers/{box}",
@@ -67,19 +67,17 @@ def test_a_program_that_changes_its_user_is_out_of_reach(server: Daemon, box: st
     pool = server.directory / "storage-pools/default"
     programs = [pool / f"containers/{box}/rootfs/root/busybox", pool / "custom/default_shared/busybox"]
     assert not any(map(can_run, programs))
-    pool.chmod(0o711)  # As a daemon of before has left it.
+    pool.chmod(0o711)  # The mode that an earlier version left.
     server.end()
     server.start().wait_ready()
     assert not any(map(can_run, programs))
-    server.lxc("restart", "--force", box)  # The container itself still comes to both.
+    server.lxc("restart", "--force", box)  # The container itself can still access both.
     assert server.lxc("exec", "-T", box, "--", "/shared/busybox", "true").returncode == 0
     server.lxc("delete", "--force", box)
     server.delete("/1.0/storage-pools/default/volumes/custom/shared")
 
 
-def test_a_snapshot_reads_nothing_through_a_directory_that_becomes_a_link(
-    server: Daemon, box: str, outside: Outside
-) -> None:
+def test_snapshot_does_not_follow_swapped_symlink(server: Daemon, box: str, outside: Outside) -> None:
     for number in range(1, 1501):
         (outside.path / str(number)).write_text(outside.secret)
     assert server.host is not None
@@ -92,7 +90,7 @@ def test_a_snapshot_reads_nothing_through_a_directory_that_becomes_a_link(
             server.lxc("stop", "--force", box)
             swapping.wait(20)
     copies = server.directory / f"storage-pools/default/snapshots/{box}"
-    # The link itself may be in a snapshot: it leads out, but nothing has come in by it.
+    # A snapshot may contain the symlink itself, but no files that were read through it.
     folders = [folder for folder in copies.glob("*/rootfs/root/*") if folder.is_dir() and not folder.is_symlink()]
     taken = [path for folder in folders for path in folder.iterdir() if path.read_text() == outside.secret]
     assert len(list(copies.glob("*/rootfs/root"))) == 6
@@ -100,7 +98,7 @@ def test_a_snapshot_reads_nothing_through_a_directory_that_becomes_a_link(
     assert not taken
 
 
-def test_a_container_whose_root_is_a_link_does_not_start(server: Daemon, box: str, outside: Outside) -> None:
+def test_rootfs_symlink_prevents_start(server: Daemon, box: str, outside: Outside) -> None:
     server.lxc("stop", "--force", box)
     rootfs = server.directory / f"storage-pools/default/containers/{box}/rootfs"
     rootfs.rename(rootfs.with_name("aside"))
@@ -112,7 +110,7 @@ def test_a_container_whose_root_is_a_link_does_not_start(server: Daemon, box: st
     assert outside.is_untouched()
 
 
-def test_a_server_cannot_send_a_container_whose_root_is_a_link(pair: tuple[Daemon, Daemon], outside: Outside) -> None:
+def test_migration_rejects_rootfs_symlink(pair: tuple[Daemon, Daemon], outside: Outside) -> None:
     hostile, ours = pair
     hostile.lxc("init", "bb", "sent")
     rootfs = hostile.directory / "storage-pools/default/containers/sent/rootfs"
@@ -124,11 +122,11 @@ def test_a_server_cannot_send_a_container_whose_root_is_a_link(pair: tuple[Daemo
 
 
 _DEEP = 'cd %s && mkdir d && for i in $(seq 25); do mkdir e; mv d "e/$(printf "\\n%%0200d" 0)"; mv e d; done'
-"""Makes a path that is longer than any that the kernel takes."""
+"""Script that creates a path longer than PATH_MAX."""
 
 
-def test_a_path_without_end_keeps_nothing_from_being_restored(guest: Guest) -> None:
-    """rsync could not delete it. No container started with the volume any more."""
+def test_restore_removes_paths_longer_than_path_max(guest: Guest) -> None:
+    """Regression: rsync could not delete the path, and no container could start with the volume."""
     server = guest.server
     server.lxc("storage", "volume", "create", "default", "common")
     server.lxc("storage", "volume", "snapshot", "default", "common", "good")
@@ -145,8 +143,8 @@ def test_a_path_without_end_keeps_nothing_from_being_restored(guest: Guest) -> N
     server.lxc("storage", "volume", "delete", "default", "common")
 
 
-def test_a_file_and_a_recursive_disk_may_lie_in_a_pool(guest: Guest) -> None:
-    """liblxc looked for them as the container's root, who may not enter it."""
+def test_file_and_recursive_disk_sources_can_be_in_pool(guest: Guest) -> None:
+    """Regression: liblxc looked them up as container root, who cannot enter the pool."""
     source = guest.rootfs / "given"
     source.mkdir()
     (source / "file").write_text("seen\n")
@@ -158,16 +156,16 @@ def test_a_file_and_a_recursive_disk_may_lie_in_a_pool(guest: Guest) -> None:
     assert guest.run("cat /file /tree/file") == (0, "seen\nseen\n")
 
 
-def test_a_disk_may_have_a_path_that_is_longer_than_a_name(guest: Guest, outside: Outside) -> None:
-    """What the host keeps for it was called after the path."""
+def test_disk_path_can_exceed_name_max(guest: Guest, outside: Outside) -> None:
+    """Regression: the host-side mount point was named after the full path."""
     path = "/" + "/".join(["é" * 50] * 4)
     guest.plug(far={"type": "disk", "source": str(outside.path), "path": path})
     guest.power("start")
     assert guest.run(f"cat {path}/secret") == (0, outside.secret)
 
 
-def test_a_copy_of_a_volume_in_use_has_nothing_of_the_hosts_proc(server: Daemon, guest: Guest) -> None:
-    """cp goes by whole paths. It read for root inside what the kernel tells the host's root alone."""
+def test_copy_of_volume_in_use_does_not_leak_host_proc(server: Daemon, guest: Guest) -> None:
+    """cp opens files by their full paths, so a symlink could make it read root-only files from /proc."""
     subprocess.run(["gcc", "-static", "-xc", "-o", guest.rootfs / "lead", "-"], input=_LEAD_TO_PROC, check=True)
     server.lxc("storage", "volume", "create", "default", "bait")
     guest.plug(bait={"type": "disk", "pool": "default", "source": "bait", "path": "/bait"})
@@ -185,11 +183,13 @@ def test_a_copy_of_a_volume_in_use_has_nothing_of_the_hosts_proc(server: Daemon,
 
 @pytest.mark.parametrize("is_frozen", [False, True])
 @pytest.mark.parametrize("kind", ["snapshots", "backups"])
-def test_a_copy_of_a_container_that_only_seems_to_stand_still_has_nothing_of_the_hosts_proc(
+def test_copy_of_incompletely_frozen_container_does_not_leak_host_proc(
     server: Daemon, guest: Guest, tmp_path: Path, kind: str, is_frozen: bool
 ) -> None:
-    """Version 2 calls a group frozen while a rename in a group below still waits for a lock. A process of the host
-    stands for that call here, and for another container that was handed the directory."""
+    """cgroup v2 reports a cgroup as frozen while a rename in a child cgroup still waits for a lock.
+
+    A host process stands in for that rename, and for another container that was passed the directory.
+    """
     subprocess.run(["gcc", "-xc", "-o", tmp_path / "lead", "-"], input=_LEAD_TO_PROC, check=True)
     guest.power("start")
     if is_frozen:

@@ -1,1 +1,1 @@
-"""Real parts for tests and for the demo: network namespaces, daemons as processes, clients."""
+"""Test harness, also used by the demo: network namespaces, daemon processes and clients."""

@@ -1,6 +1,7 @@
-"""The API on real sockets inside the test's own process: members with a real log, real TLS and the real trust decision.
+"""In-process API servers with real sockets, TLS, authentication and Raft log.
 
-Owns members without containers, images, networks and storage; refuses to be a daemon (`daemons.py` runs those)."""
+They have no container, image, network or storage services. Use `Daemon` for a complete daemon process.
+"""
 
 import itertools
 import random
@@ -45,7 +46,7 @@ ROUTES = [one for module in (server, certificates, profiles, operations, events)
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """One answer, whole."""
+    """A complete HTTP response."""
 
     status: int
     headers: dict[str, str]
@@ -62,14 +63,14 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class Client:
-    """One connection, kept for all requests."""
+    """An HTTP client that uses one persistent connection."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self.stream = stream
         self.http = h11.Connection(h11.CLIENT)
 
     async def ask(self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> Answer:
-        """Sends a request and reads its answer. A body that is not bytes is sent as JSON."""
+        """Send a request and read the response. A body that is not bytes is sent as JSON."""
         data = b"" if body is None else body if isinstance(body, bytes) else msgspec.json.encode(body)
         fields = {"host": "lxd", "content-length": str(len(data)), **(headers or {})}
         head = h11.Request(method=method, target=path, headers=list(fields.items()))
@@ -77,7 +78,7 @@ class Client:
         return await self.answer()
 
     async def upgrade(self, path: str) -> Answer:
-        """Asks for a websocket that will be refused, and reads the refusal."""
+        """Request a websocket upgrade that is expected to fail, and return the error response."""
         key = {"Sec-WebSocket-Key": "dGhlIHNhbXBsZSBub25jZQ==", "Sec-WebSocket-Version": "13"}
         return await self.ask("GET", path, headers={"Upgrade": "websocket", "Connection": "Upgrade", **key})
 
@@ -103,7 +104,7 @@ class Client:
 
 
 class Site:
-    """One member that serves its API."""
+    """An in-process member that serves the API."""
 
     def __init__(self, parts: Parts, app: App, server: Server, network: TlsListener, nursery: trio.Nursery) -> None:
         self.parts = parts
@@ -119,17 +120,17 @@ class Site:
         return self.node.directory / "unix.socket"
 
     async def connect(self) -> Client:
-        """A connection to the unix socket."""
+        """Open a connection to the Unix socket."""
         return self._client(await trio.open_unix_socket(str(self.socket)))
 
     async def ask(self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> Answer:
-        """One request over the unix socket."""
+        """Send one request over the Unix socket."""
         client = await self.connect()
         async with client.stream:
             return await client.ask(method, path, body, headers)
 
     async def dial(self, pair: KeyPair | None = None) -> Client:
-        """A connection over TLS that shows the certificate of `pair`, or none."""
+        """Open a TLS connection that presents the certificate of `pair`, if given."""
         context = client_context(self.node.directory, pair)
         host, _, port = min(self.network.addresses).rpartition(":")
         stream = await trio.open_ssl_over_tcp_stream(host, int(port), ssl_context=context, https_compatible=True)
@@ -143,7 +144,7 @@ class Site:
 
 
 def client_context(directory: Path, pair: KeyPair | None = None) -> Any:
-    """A context that takes any server, shows `pair`, and tells its secrets (`key_updates.py`)."""
+    """Return a TLS context that trusts any server, presents `pair` and writes a key log file."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.keylog_filename = str(directory / "client.keys")
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -157,8 +158,7 @@ _PORTS = itertools.count(random.randrange(20_000))
 
 
 def free_port() -> int:
-    """A TCP port that nobody listens on now. Not one that the kernel chooses: it may give that to the next who asks, or
-    connects."""
+    """Return an unused TCP port below the ephemeral range, so the kernel cannot assign it meanwhile."""
     while True:
         with socket.socket() as probe, suppress(OSError):
             probe.bind(("127.0.0.1", port := 10_000 + next(_PORTS) % 20_000))
@@ -167,8 +167,10 @@ def free_port() -> int:
 
 @asynccontextmanager
 async def cluster(directory: Path, count: int, routes: Sequence[Route] = ()) -> AsyncIterator[list[Site]]:
-    """Members m1 to mN that know each other as such. Each has a log of its own: what the API does between members is
-    shown here, not what Raft does."""
+    """Run members m1 to mN that have records of each other.
+
+    Each has an independent Raft log, so this exercises API traffic between members but not replication.
+    """
     shown, own = make(), [make() for _ in range(count)]
     records = [
         Member(
@@ -188,7 +190,7 @@ async def cluster(directory: Path, count: int, routes: Sequence[Route] = ()) -> 
             for record, pair in zip(records, own, strict=True)
         ]
         for site in sites:
-            # The method is replaced since their logs do not hear each other: a slow answer would be given up.
+            # The logs exchange no heartbeats, so without this a request to a slow member would be aborted.
             site.node.log.liveness = lambda: dict.fromkeys(range(1, count + 1), 0.0)  # type: ignore[method-assign]
         try:
             yield sites
@@ -202,7 +204,7 @@ async def cluster(directory: Path, count: int, routes: Sequence[Route] = ()) -> 
 
 @asynccontextmanager
 async def alone(directory: Path, routes: Sequence[Route] = ()) -> AsyncIterator[Site]:
-    """One member."""
+    """Run a single member."""
     async with cluster(directory, 1, routes) as sites:
         yield sites[0]
 
@@ -261,7 +263,7 @@ async def _start(
 
 
 def _initial(own: Member, clustered: bool) -> Any:
-    """The first transaction of a member's log, of which it is the only voter: Raft plays no part here."""
+    """Return the first transaction of a log in which the member is the only voter."""
     draft = Draft(State())
     draft.put(CLUSTERS, CLUSTER, Cluster(enabled=clustered))
     _put(draft, own)
@@ -280,12 +282,12 @@ def _put_others(draft: Draft, own: Member, members: Sequence[Member]) -> None:
 
 
 def left(call: Call) -> Any:
-    """The node of a request, on which the handlers of tests leave what the tests look at."""
+    """Return the request's node, on which test handlers store values for the test to inspect."""
     return call.node
 
 
 def routes_of(**handlers: Any) -> list[Route]:
-    """The routes that functions made by a test declare."""
+    """Return the routes declared by handlers defined in a test."""
     module = ModuleType("routes")
     for name, handler in handlers.items():
         handler.__module__ = module.__name__

@@ -1,7 +1,7 @@
-"""What LVM, ZFS, Ceph and the kernel have of a pool, by their own tools, beside what its server says.
+"""Detect leaked or missing LVM, ZFS and Ceph resources by comparing the host with the API.
 
-Owns what is left over and what is lost there; refuses to look into volumes. A volume group, zpool or OSD pool is called
-as its pool."""
+The volume group, zpool or OSD pool must have the same name as the storage pool.
+"""
 
 import json
 import re
@@ -17,7 +17,7 @@ from tests.harness.namespaces import run
 
 
 def faults(server: Daemon, pool: str) -> Iterator[str]:
-    """In words; none when the host has just what the volumes need that the server lists."""
+    """Yield a message for each mismatch between the host's resources and the volumes that the API lists."""
     listed = server.get(f"/1.0/storage-pools/{pool}/volumes?recursion=1")
     volumes = [_on_host(one["type"], one["name"]) for one in listed]
     top = f"{server.directory}/storage-pools/{pool}/"
@@ -27,7 +27,7 @@ def faults(server: Daemon, pool: str) -> Iterator[str]:
 
 
 def remains(server: Daemon) -> Iterator[str]:
-    """What a host that has no pool any more still has of one."""
+    """Yield a message for each storage resource left on a host that has no pools."""
     yield from _compare("mount", _mounts(f"{server.directory}/storage-pools/"), [])
     yield from _compare("file", map(str, server.directory.glob("disks/*")), [])
     yield from _compare("device", [*_loops(), *_nodes(), *_mappings()], [])

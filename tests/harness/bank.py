@@ -1,6 +1,4 @@
-"""The database of pgbench in a Debian container: its accounts are right when they add up to what its history says.
-
-Owns booting the guest and asking postgres; refuses to copy it."""
+"""A pgbench workload in a Debian container, consistent if its balances add up to its history."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,33 +17,35 @@ exec pgbench --client=4 --time=600 --no-vacuum bank  # A vacuum would empty the 
 
 
 class Bank:
-    """The database in the container `name`, asked through `member`."""
+    """The pgbench database in the container `name`, accessed through `member`."""
 
     def __init__(self, member: Daemon, name: str) -> None:
         self._member = member
         self.name = name
 
     def run(self, *command: str) -> str:
-        """What a command in the container writes; it must end well."""
+        """Run a command in the container and return its stdout. The command must succeed."""
         return self._member.lxc("exec", "-T", self.name, "--", *command).stdout.decode()
 
     def boot(self) -> None:
-        """Starts the container; all its units must start."""
+        """Start the container and assert that all systemd units start."""
         self._member.lxc("start", self.name)
         words = ("exec", "-T", self.name, "--", "systemctl", "is-system-running", "--wait")
-        # It says nothing as long as the bus is not there.
+        # systemctl prints nothing until D-Bus is available.
         state = within(unhurried(60), f"{self.name} has booted", lambda: self._member.lxc(*words, check=False).stdout)
         assert state == b"running\n", (state, self.run("systemctl", "--failed"))
 
     def open(self) -> None:
-        """Makes accounts."""
+        """Create and populate the database."""
         self.run(*_POSTGRES, "createdb", "bank")
         self.run(*_POSTGRES, "pgbench", "--quiet", "--initialize", "bank")
 
     @contextmanager
     def busy(self) -> Iterator[None]:
-        """Clients move money while the block runs, and postgres writes its tables all the time; for 20 s at most, since
-        a copy that is packed afterwards needs the processors."""
+        """Run transactions and continuous checkpoints during the block.
+
+        The load ends after 20 s at most, because compressing a copy afterwards needs the CPU.
+        """
         before = self.moved()
         options = ("--quiet", "--unit=clients", "--uid=postgres", "--property=RuntimeMaxSec=20")
         self.run("systemd-run", *options, "sh", "-c", _CLIENTS)
@@ -54,11 +54,11 @@ class Bank:
         self.run("systemctl", "stop", "clients")
 
     def moved(self) -> int:
-        """How many transactions there have been."""
+        """Return the number of committed transactions."""
         return int(self._ask("select count(*) from pgbench_history"))
 
     def check(self, moved: int) -> None:
-        """Tables and indexes are whole, the books balance, and no transaction of the first `moved` is missing."""
+        """Assert that tables and indexes are intact, balances agree and at least `moved` transactions exist."""
         options = ("--install-missing", "--heapallindexed", "--parent-check", "--rootdescend")
         assert self.run(*_POSTGRES, "/usr/lib/postgresql/15/bin/pg_amcheck", *options, "bank") == ""
         sums = self._ask(_SUMS).split("|")

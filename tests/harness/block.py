@@ -1,4 +1,4 @@
-"""Block devices and file systems in files, for pools to stand on."""
+"""Loop-backed block devices and file systems for use as storage pool sources."""
 
 import os
 import subprocess
@@ -9,7 +9,7 @@ from pathlib import Path
 
 @contextmanager
 def loop_device(directory: Path) -> Iterator[str]:
-    """An empty block device."""
+    """Provide an empty 512 MiB loop device."""
     (directory / "disk").touch()
     os.truncate(directory / "disk", 512 << 20)
     device = subprocess.check_output(["losetup", "--find", "--show", directory / "disk"], text=True).strip()
@@ -21,7 +21,7 @@ def loop_device(directory: Path) -> Iterator[str]:
 
 @contextmanager
 def mounted_btrfs(directory: Path) -> Iterator[Path]:
-    """The top of a btrfs that somebody else uses as well."""
+    """Provide the mount point of a btrfs file system that lxd-node does not own."""
     with loop_device(directory) as device:
         (directory / "top").mkdir()
         subprocess.run(["mkfs.btrfs", "--quiet", device], check=True)

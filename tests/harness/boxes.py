@@ -1,4 +1,4 @@
-"""Containers whose devices come and go, on a member that is not the one that is asked."""
+"""Running containers for device tests, managed through a member that does not host them."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -8,7 +8,7 @@ from tests.harness.daemons import Cluster, Daemon
 
 
 class Box:
-    """A container on the first member that is asked through the second one."""
+    """A container on the first member, managed through the second."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.api: Daemon = cluster[2]
@@ -17,7 +17,7 @@ class Box:
         self.url = f"/1.0/containers/{name}"
 
     def plug(self, **devices: dict[str, str]) -> None:
-        """Adds devices, or changes them."""
+        """Add or replace devices."""
         self.api.patch(self.url, {"devices": devices})
 
     def unplug(self, *names: str) -> None:
@@ -30,7 +30,7 @@ class Box:
         self.api.put(f"{self.url}/state", {"action": "restart", "force": True})
 
     def run(self, *command: str) -> str:
-        """What a command writes; it must end well."""
+        """Run a command in the container and return its stdout. The command must succeed."""
         return self.api.lxc("exec", "-T", self.name, "--", *command).stdout.decode()
 
     def fails(self, *command: str) -> bool:
@@ -49,7 +49,7 @@ Make = Callable[..., Box]
 
 @contextmanager
 def boxes(cluster: Cluster, fingerprint: str) -> Iterator[Make]:
-    """What makes running containers, which are gone after the block, with all that was kept for their devices."""
+    """Provide a factory of running containers. On exit, delete them and check for leaked device files."""
     made: list[Box] = []
 
     def create(**fields: Any) -> Box:

@@ -1,6 +1,4 @@
-"""The operations that `outage.py` breaks off, each on containers and volumes of its own.
-
-Owns what there is before and after each, and how that is made and read; refuses to know how it is broken off."""
+"""The operations that the storage outage test interrupts, with the volumes before and after each."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,21 +10,21 @@ from scripts.busybox import find_busybox
 from tests.harness.daemons import Daemon
 
 ASIDE = "aside"
-"""A pool of the driver `dir`."""
+"""Name of a secondary pool that uses the `dir` driver."""
 Holdings = Mapping[str, str]
-"""`POOL KIND NAME` of volumes -> what the file `mark` in each says, "" without one."""
+"""Maps a volume's `POOL KIND NAME` to the content of its `mark` file, or to "" if it has none."""
 _LONG = 300
-"""Seconds for an operation that shares its processor with dozens."""
+"""Timeout in seconds for an operation that shares a CPU with dozens of others."""
 
 
 def root(pool: str) -> dict[str, Any]:
-    """The fields of a container that put it into a pool."""
+    """Return the container fields that put its root disk in `pool`."""
     return {"devices": {"root": {"type": "disk", "path": "/", "pool": pool}}}
 
 
 @dataclass(frozen=True)
 class Operation:
-    """A request, with what there is before and after it."""
+    """An API request with the volumes expected before and after it."""
 
     request: tuple[str, str, object]
     before: Holdings
@@ -34,7 +32,7 @@ class Operation:
 
 
 def operations(pool: str = "", name: str = "") -> dict[str, Operation]:
-    """All of them, about things in a pool that are called NAME-a and NAME-b."""
+    """Return all operations by kind. They act on objects named NAME-a and NAME-b in `pool`."""
     a, b, containers, volumes = f"{name}-a", f"{name}-b", "/1.0/containers", f"/1.0/storage-pools/{pool}/volumes/custom"
 
     def pair(where: str, container: str, mark: str = "new") -> dict[str, str]:
@@ -62,7 +60,7 @@ def operations(pool: str = "", name: str = "") -> dict[str, Operation]:
 
 @dataclass(frozen=True)
 class Case:
-    """An operation in a pool. `label` tells it from others of its kind."""
+    """An operation in a pool. `label` distinguishes cases of the same kind."""
 
     pool: str
     kind: str
@@ -76,7 +74,7 @@ class Case:
         return operations(self.pool, str(self))[self.kind]
 
     def prepare(self, server: Daemon) -> None:
-        """Makes what there is before, and has its marks on the disk."""
+        """Create the initial volumes and sync their marker files to disk."""
         for number, (volume, mark) in enumerate(self.operation.before.items()):
             pool, kind, whole = volume.split()
             name, _, snapshot = whole.partition("/")
@@ -88,18 +86,21 @@ class Case:
                 server.post(f"/1.0/containers/{name}/snapshots", {"name": snapshot})
 
     def act(self, server: Daemon) -> None:
-        """Returns when the server has said that it is done."""
+        """Run the operation and wait for it to complete."""
         server.ask(*self.operation.request, timeout=_LONG)
 
 
 def listed(server: Daemon, pool: str) -> list[str]:
-    """`POOL KIND NAME` of the volumes in a pool, but those of images."""
+    """Return `POOL KIND NAME` for each volume in a pool, except image volumes."""
     found = server.get(f"/1.0/storage-pools/{pool}/volumes?recursion=1")
     return [f"{pool} {one['type']} {one['name']}" for one in found if one["type"] != "image"]
 
 
 def mark_of(server: Daemon, volume: str) -> str:
-    """What the mark in a volume says, or that the program of its image is damaged. A snapshot is copied for it."""
+    """Return the content of a volume's marker file, or "damaged" if its busybox binary is corrupt.
+
+    A snapshot is read through a temporary copy.
+    """
     pool, kind, name = volume.split()
     if "/" in name:
         copy = f"of-{name.replace('/', '-')}"

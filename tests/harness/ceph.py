@@ -1,6 +1,7 @@
-"""A Ceph cluster of one monitor and one disk in a file. Whoever asks how full it is needs a manager as well.
+"""A test Ceph cluster with one monitor, one file-backed OSD and an optional manager for usage queries.
 
-Owns its daemons, which end with it; refuses to touch /etc/ceph: who is to use it has `environment`."""
+/etc/ceph is not modified. Clients find the cluster through `environment`.
+"""
 
 import os
 import subprocess
@@ -53,7 +54,7 @@ _ALL = ("--cap", "mon", "allow *", "--cap", "osd", "allow *", "--cap", "mgr", "a
 
 
 class Ceph:
-    """One that runs while `started` does, in the namespace of a host if one is given."""
+    """A Ceph cluster that runs in the network namespace of `host`, if given."""
 
     def __init__(self, directory: Path, host: Host | None) -> None:
         self._directory = directory
@@ -63,17 +64,17 @@ class Ceph:
 
     @property
     def settings(self) -> str:
-        """The file that says where the cluster is."""
+        """The content of ceph.conf."""
         return Path(self.environment["CEPH_CONF"]).read_text()
 
     def run(self, *command: str, stdin: str = "") -> str:
-        """The output of a command on this host that uses the cluster."""
+        """Run a Ceph client command on the cluster's host and return its output."""
         enter = self._host.enter if self._host else []
         environment = os.environ | self.environment
         return subprocess.check_output([*enter, *command], env=environment, input=stdin, text=True, timeout=300)
 
     def up(self, *, managed: bool = False) -> None:
-        """Makes the cluster and waits until it has its disk."""
+        """Create the cluster and wait until its OSD is up."""
         place, fsid = self._directory, str(uuid.uuid4())
         address = self._host.address if self._host else "127.0.0.1"
         for name in ("osd", "mgr"):
@@ -95,7 +96,7 @@ class Ceph:
             within(60, "the manager knows the disk", lambda: '"num_osds":1' in self.run("ceph", "df", "-f", "json"))
 
     def resume(self) -> None:
-        """Starts monitor and disk again after a boot, and waits until an OSD pool answers."""
+        """Restart the monitor and the OSD after a reboot and wait until an OSD pool responds."""
         self._start("ceph-mon", "one")
         self._start("ceph-osd", "0")
         self.run("rados", "ls", "--pool", self.run("rados", "lspools").split()[0])
@@ -119,7 +120,7 @@ class Ceph:
         (self._directory / f"{daemon}.pid").write_text(str(self._daemons[-1].pid))
 
     def down(self) -> None:
-        """Ends its daemons. What they kept stays until the directory goes."""
+        """Kill the Ceph daemons. Their data stays in the directory."""
         for daemon in reversed(self._daemons):
             daemon.kill()
             daemon.wait()
@@ -128,7 +129,7 @@ class Ceph:
 
 @contextmanager
 def running(directory: Path, host: Host | None = None) -> Iterator[Ceph]:
-    """A cluster with a manager, which runs during the block."""
+    """Run a cluster with a manager during the block."""
     made = Ceph(directory, host)
     try:
         made.up(managed=True)

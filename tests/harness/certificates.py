@@ -1,4 +1,4 @@
-"""Key pairs that are good for a chosen time, or are not: what a server with a good clock would never make."""
+"""Key pairs for TLS tests: expired, weak, malformed and CA-issued."""
 
 import datetime
 import ipaddress
@@ -13,7 +13,7 @@ from lxdnode.node.wire.keypair import KeyPair, make
 
 
 def pair_until(days: float, weak: bool = False) -> KeyPair:
-    """A pair whose certificate expires in so many days, or has expired; a `weak` key is one that TLS refuses."""
+    """Return a pair that expires in `days` days (negative: expired). A `weak` key is too short for TLS."""
     private: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey = ec.generate_private_key(ec.SECP256R1())
     if weak:
         private = rsa.generate_private_key(65537, 1024)
@@ -33,16 +33,16 @@ def pair_until(days: float, weak: bool = False) -> KeyPair:
 
 
 def pair_of_odd_version() -> KeyPair:
-    """A pair whose certificate OpenSSL takes and `cryptography` refuses to read: its version is none that exists."""
+    """Return a pair with an invalid X.509 version, which OpenSSL accepts and `cryptography` rejects."""
     pair = make()
     der = bytearray(pair.der)
     version = der.index(bytes([0xA0, 3, 2, 1, 2])) + 4
-    der[version] = 3  # so the signature is wrong as well, which nobody looks at
+    der[version] = 3  # This also invalidates the signature, which is never checked.
     return KeyPair(ssl.DER_cert_to_PEM_cert(bytes(der)), pair.key)
 
 
 def issued(authority: KeyPair, address: str = "127.0.0.1", *, expired: bool = False) -> KeyPair:
-    """A pair whose certificate another one has signed, for a server at `address` or for a client."""
+    """Return a pair signed by `authority`, for a client or for a server at `address`."""
     issuer = x509.load_pem_x509_certificate(authority.certificate.encode())
     key = ec.generate_private_key(ec.SECP384R1())
     names = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address(address))])
@@ -59,7 +59,7 @@ def issued(authority: KeyPair, address: str = "127.0.0.1", *, expired: bool = Fa
 
 
 def authority() -> KeyPair:
-    """A pair that may sign others."""
+    """Return a CA key pair."""
     key = ec.generate_private_key(ec.SECP384R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "authority")])
     now = datetime.datetime.now(datetime.UTC)
@@ -87,8 +87,10 @@ def _pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey | rsa.R
 
 
 def dear_chain() -> KeyPair:
-    """A client's pair with a chain of issuers, 100 KB together: OpenSSL would look whether any of the many issuers
-    forbids one of the many names."""
+    """Return a client pair with a 100 KB certificate chain that is expensive to verify.
+
+    OpenSSL would check each of the leaf's many names against the name constraints of each issuer.
+    """
     until = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=1)
     forbidden = x509.NameConstraints(None, [x509.DNSName(f"x{number}") for number in range(110)])
     names = x509.SubjectAlternativeName([x509.DNSName(f"{number:x}") for number in range(9_500)])

@@ -1,4 +1,4 @@
-"""Transactions of tests: plain ones, counters that show what was lost or done twice, and member documents."""
+"""Builders of Raft transactions for tests: generic ones, counter increments and member records."""
 
 import random
 import uuid
@@ -13,12 +13,12 @@ _chance_of_ids = random.Random(0)
 
 
 def seed_ids(seed: int) -> None:
-    """Let the ids that follow be the same in every run."""
+    """Seed the generator of transaction IDs to make a run reproducible."""
     _chance_of_ids.seed(seed)
 
 
 def transaction(state: State, member: int, *, at: float = 0.0, **parts: object) -> Transaction:
-    """A transaction of a test, born at a state."""
+    """Return a test transaction based on `state`."""
     identity = str(uuid.UUID(int=_chance_of_ids.getrandbits(128), version=4))
     fields = {"id": identity, "born": state.index, "level": 1, "author": "test", "at": at, "member": member}
     change = msgspec.convert({**fields, "request": "test"}, Transaction)
@@ -26,7 +26,7 @@ def transaction(state: State, member: int, *, at: float = 0.0, **parts: object) 
 
 
 def raise_counter(state: State, member: int, name: str) -> Transaction:
-    """Read, add one, write, and leave a mark: lost or doubled ones are seen in the end."""
+    """Return a transaction that increments a counter and writes a marker, to expose lost or duplicate commits."""
     document = state.get("counters", "", name)
     value = str(int(document.value) + 1 if document else 1).encode()
     expects = (Expect("counters", "", name, document.revision if document else 0),)

@@ -1,7 +1,8 @@
-"""`scripts/chaos`: a real cluster under clients and faults, and what must hold of it afterwards.
+"""Run a real cluster under client load and injected faults, then check recovery and linearizability.
 
-A run prints its seed: the same faults hit the same members in the same order again. Nobody repairs anything by hand;
-owns the run and its judgement, the parts are `faults.py`, `clients.py`, `power.py` and `linearizability.py`."""
+Each run prints its seed, which reproduces the same faults on the same members in the same order. The cluster must
+recover without manual repair.
+"""
 
 import argparse
 import os
@@ -24,18 +25,18 @@ from tests.harness.linearizability import Operation, violations
 from tests.harness.namespaces import HostError
 from tests.harness.power import Disk
 
-HEALTHY_WITHIN = 30.0  # after the last fault, on a machine that is the run's own (`unhurried`)
+HEALTHY_WITHIN = 30.0  # Seconds after the last fault, on an idle machine; see `unhurried`.
 CLIENTS = 6
-REST, ANSWERS = 10.0, 60  # between two faults, at most so long, until so many operations are done
+REST, ANSWERS = 10.0, 60  # Between faults, wait up to REST seconds for ANSWERS operations to complete.
 
 
 class Violated(AssertionError):
-    """What a cluster promises does not hold. The message names the seed."""
+    """A cluster invariant was violated. The message includes the seed."""
 
 
 @dataclass
 class Report:
-    """What happened in a run. `healthy` is the time from the end of the last fault until all was well, in seconds."""
+    """Statistics of a run. `healthy` is the time in seconds from the end of the last fault to recovery."""
 
     seed: int
     members: int
@@ -53,11 +54,11 @@ class Report:
 
 
 class Chaos:
-    """One run on a cluster of its own in `directory`."""
+    """One chaos run on a dedicated cluster in `directory`."""
 
     def __init__(self, directory: Path, report: Report, prefix: str, off: str, only: Collection[str]) -> None:
         self._off, self._only = off, only
-        self._mended = 0.0  # when the last fault ended
+        self._mended = 0.0  # Time at which the last fault ended.
         self.report = report
         self._cluster = Cluster(directory, report.members, prefix, "10.98.0")
         guest = Daemon(directory / "guest", self._cluster.switch.host(report.members + 1), "guest")
@@ -70,7 +71,12 @@ class Chaos:
         self._clients = [Client(self._cluster.members, number, report.seed) for number in range(CLIENTS)]
 
     def run(self, seconds: float) -> Report:
-        """Rages for a while, waits for health and judges. Violated, or AssertionError for what did not come back."""
+        """Inject faults for `seconds`, wait for recovery and check the client history.
+
+        Raises:
+            Violated: The history is not linearizable, or a client received an unexpected response.
+            AssertionError: The cluster did not recover.
+        """
         try:
             self._begin()
             self._rage(seconds)
@@ -94,7 +100,7 @@ class Chaos:
             client.start()
 
     def _switch_off(self) -> None:
-        """From here on the members do without what a test wants to be missed."""
+        """Restart the members with the selected safety mechanisms disabled."""
         for member in self._cluster.members:
             member.end()
             member.extra["LXD_NODE_TEST_OFF"] = self._off
@@ -103,7 +109,7 @@ class Chaos:
             member.wait_ready()
 
     def _rage(self, seconds: float) -> None:
-        """Each round draws from numbers of its own: what one could not do changes nothing for the next."""
+        """Inject rounds of faults. Each round has its own RNG, so a skipped fault does not affect later rounds."""
         end = time.monotonic() + seconds
         for number in count():
             self._faults.chance = chance = Random(f"{self.report.seed}/{number}")
@@ -122,26 +128,26 @@ class Chaos:
                 break
 
     def _rest(self, chance: Random) -> None:
-        """Between two faults: a while, or until the clients have done something, so that there is what can be lost."""
+        """Pause between faults, usually until the clients have made progress that a fault could lose."""
         if chance.random() < 0.3:
             time.sleep(chance.uniform(0, 2.5))
             return
         enough = self._answered() + ANSWERS
-        with suppress(AssertionError):  # too slow, or too much is broken still
+        with suppress(AssertionError):  # The cluster is slow or still degraded.
             within(REST, "the clients are answered", lambda: self._answered() > enough)
 
     def _answered(self) -> int:
         return sum(len(client.history) for client in self._clients)
 
     def _supervise(self) -> None:
-        """What systemd does: a daemon that ended (its disk was full when it started, or failed) starts again."""
+        """Restart daemons that exited, as systemd would, for example after a start on a full disk."""
         for member in self._cluster.members:
             if member.process is not None and member.process.poll() is not None:
                 self.report.faults["restart after an end"] += 1
                 member.start()
 
     def _fault(self) -> Callable[[], None] | None:
-        """The next fault, on members that all run: one that is stopped already cannot be hit again."""
+        """Inject a random fault and return the function that ends it. Do nothing if any member is down."""
         possible = [fault for fault in self._faults.all() if not self._only or fault.__name__ in self._only]
         fault = self._faults.chance.choice(possible)
         if any(member.process is None or member.process.poll() is not None for member in self._cluster.members):
@@ -152,7 +158,7 @@ class Chaos:
         return ending
 
     def _is_healthy(self) -> bool:
-        """Every member is ready, writes, and shows the state of the others."""
+        """Return whether every member is ready, accepts writes and has the same database digest."""
         self._supervise()
         for number, member in enumerate(self._cluster.members):
             member.get("/internal/ready")
@@ -177,7 +183,7 @@ class Chaos:
             raise Violated(f"seed {self.report.seed}: the history of {key} is not linearizable:\n{lines}")
 
     def _look_again(self, keys: Collection[str]) -> list[Operation]:
-        """What every key is in the end: what was acknowledged last is there still."""
+        """Read every key once more, so that the check covers the last acknowledged writes."""
         reader = Client(self._cluster.members, CLIENTS, self.report.seed)
         with closing(reader):
             for key in sorted(keys):
@@ -206,9 +212,10 @@ def chaos(
     only: Collection[str] = (),
     keep: bool = False,
 ) -> Report:
-    """One run in a directory of its own, which stays only when `keep` is set and the run fails.
+    """Perform one run in a temporary directory, which is kept only if `keep` is set and the run fails.
 
-    How many members there are, and how many may vote, is by the seed, unless `members` says it."""
+    The seed determines the number of voters and, unless `members` is given, the number of members.
+    """
     chance = Random(seed)
     members = members or chance.choice([3, 3, 4, 5, 7])
     report = Report(seed, members, chance.choice([voters for voters in (3, 5, 7) if voters <= members]))
@@ -227,7 +234,7 @@ def chaos(
 
 
 def main() -> int:
-    """0 when every run held what a cluster promises."""
+    """Run the command line and return 0 if every run passed."""
     parser = argparse.ArgumentParser(prog="scripts/chaos", description=__doc__)
     parser.add_argument("--runs", type=int, default=1)
     parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000, help="of the first run")

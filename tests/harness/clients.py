@@ -1,6 +1,4 @@
-"""Clients that write and read profiles through random members, and write down what they were told and when.
-
-Owns what an answer means for the history; refuses to judge it (`linearizability.py` does)."""
+"""Chaos clients that read and write profiles through random members and record a timed history."""
 
 import json
 import random
@@ -13,22 +11,28 @@ from typing import Any
 from tests.harness.daemons import Daemon, UnixConnection
 from tests.harness.linearizability import ABSENT, NEVER, Kind, Operation
 
-PATIENCE = 8.0  # a member that is stopped answers nothing
-KEYS = 8  # at a time
-GENERATION = 10.0  # seconds after which other keys are used, so that no history grows without end
+PATIENCE = 8.0  # Request timeout in seconds: a stopped member never responds.
+KEYS = 8  # Number of keys in use at a time.
+GENERATION = 10.0  # Seconds until new keys are used, which bounds the history of each key.
 _RESULTS = {404: "missing", 412: "changed"}
 
 
 class Unanswered(Exception):
-    """It may have been done, or not."""
+    """The request may or may not have taken effect."""
 
 
 class Refused(Exception):
-    """It was surely not done."""
+    """The request definitely had no effect."""
 
 
 class Client(threading.Thread):
-    """One client; `history` is what it saw so far, `refused` counts what was surely not done, `failure` ended it."""
+    """A client thread.
+
+    Attributes:
+        history: Operations recorded so far.
+        refused: Number of requests that definitely had no effect.
+        failure: The error that stopped the client, if any.
+    """
 
     def __init__(self, members: list[Daemon], number: int, seed: int) -> None:
         super().__init__(name=f"client {number}", daemon=True)
@@ -41,15 +45,15 @@ class Client(threading.Thread):
         self._values = count()
         self._began = time.monotonic()
         self._connections: dict[str, UnixConnection] = {}
-        self._known: dict[str, tuple[str, str]] = {}  # key -> version and ETag read last
+        self._known: dict[str, tuple[str, str]] = {}  # key -> last value read and its ETag
         self._over = threading.Event()
 
     def end(self) -> None:
-        """Stops after the operation at hand."""
+        """Stop after the current operation."""
         self._over.set()
 
     def reads(self, key: str) -> bool:
-        """Reads a key now, in the caller's thread; whether the answer was one to rely on."""
+        """Read a key in the calling thread and return whether the response was authoritative."""
         known = len(self.history)
         self._do(key, "read")
         return len(self.history) > known
@@ -57,13 +61,13 @@ class Client(threading.Thread):
     def run(self) -> None:
         try:
             self._work()
-        except AssertionError as error:  # an answer that no client can understand
+        except AssertionError as error:  # An unexpected response.
             self.failure = error
         finally:
             self.close()
 
     def close(self) -> None:
-        """Ends its connections."""
+        """Close all connections."""
         for connection in self._connections.values():
             connection.close()
 

@@ -1,4 +1,4 @@
-"""A container that shows whether its processes have gone on: what CRIU keeps is tested with it."""
+"""A counting container that shows whether CRIU preserved its processes."""
 
 import os
 import subprocess
@@ -11,7 +11,7 @@ from tests.harness.daemons import Daemon, within
 
 
 def can_checkpoint(*feature: str) -> bool:
-    """Whether CRIU is there and finds all that it needs, or what a feature of it needs."""
+    """Return whether CRIU is installed and `criu check` passes with the given arguments."""
     try:
         return subprocess.run(["criu", "check", *feature], capture_output=True, timeout=60).returncode == 0
     except FileNotFoundError:
@@ -19,7 +19,7 @@ def can_checkpoint(*feature: str) -> bool:
 
 
 def without_criu() -> dict[str, str]:
-    """The environment of a daemon that finds no CRIU."""
+    """Return environment variables that hide CRIU from a daemon."""
     folders = os.environ["PATH"].split(":")
     return {"PATH": ":".join(folder for folder in folders if not Path(folder, "criu").exists())}
 
@@ -40,10 +40,12 @@ while :; do n=$((n+1)); echo $n >&3; echo $n > /root/new; mv /root/new /root/cou
 
 
 class Counter:
-    """A container whose init counts in its memory, writes each number into /root/count, and adds it to /root/all, which
-    it holds open. On port 7000 it shows its files. 4 MB of its memory never change.
+    """A container whose init increments a counter in memory.
 
-    No command began it: the session of such a process is outside, and CRIU takes no process out of its session."""
+    Init writes each value to /root/count and appends it to /root/all, which it keeps open. /root is served on port
+    7000, and 4 MB of memory never change. The workload is init because CRIU cannot dump an exec'd process, whose
+    session is outside the container.
+    """
 
     def __init__(self, api: Daemon, name: str) -> None:
         self.api = api
@@ -51,7 +53,7 @@ class Counter:
         self.state = api.directory / "containers" / name / "state"
 
     def start(self) -> None:
-        """Starts it for the first time."""
+        """Install the counting init and start the container."""
         self.api.ask("POST", f"{self.url}/files?path=/sbin/init", _INIT, {"X-LXD-mode": "0755"})
         self.change("start")
         within(60, "it counts", lambda: self.count() > 3)
@@ -60,18 +62,18 @@ class Counter:
         self.api.ask("PUT", f"{self.url}/state", {"action": action} | fields, timeout=300)
 
     def run(self, line: str) -> int:
-        """The exit status of a shell line inside."""
+        """Run a shell command in the container and return its exit status."""
         done = self.api.post(f"{self.url}/exec", {"command": ["sh", "-c", line]})
         status: int = done["metadata"]["return"]
         return status
 
     def count(self) -> int:
-        """How far it has come."""
+        """Return the current counter value."""
         status, _headers, body = self.api.request("GET", f"{self.url}/files?path=/root/count")
         return int(body) if status == 200 else 0
 
     def goes_on_from(self, number: int) -> None:
-        """It counts on from a number, and has not begun again."""
+        """Wait until the counter exceeds `number`."""
         within(30, f"it counts on from {number}", lambda: number < self.count())
 
     def shown(self) -> tuple[str, bool]:

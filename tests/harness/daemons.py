@@ -1,6 +1,4 @@
-"""lxd-node daemons as processes: started, asked, killed and stopped, alone or as a cluster in network namespaces.
-
-Owns the processes and what they leave on the host; refuses to know what a test is about."""
+"""Run lxd-node daemon processes, standalone or as a cluster in network namespaces, and clean up after them."""
 
 import json
 import os
@@ -21,11 +19,11 @@ from tests.harness.namespaces import Host, Switch, run
 PASSWORD = "lxd-node demo"
 LXD_NODE = Path(sys.executable).with_name("lxd-node")
 PATIENCE = float(os.environ.get("TEST_PATIENCE", "1"))
-"""Times as long as elsewhere may everything take: an emulated processor is slow (scripts/lab)."""
+"""Multiplier for all timeouts, for slow emulated CPUs (scripts/lab)."""
 
 
 class ApiError(Exception):
-    """The daemon refused; `code` is the HTTP status."""
+    """An error response from the daemon. `code` is the HTTP status."""
 
     def __init__(self, message: str, code: int) -> None:
         super().__init__(message)
@@ -33,7 +31,7 @@ class ApiError(Exception):
 
 
 class UnixConnection(HTTPConnection):
-    """HTTP over a unix socket."""
+    """An HTTP connection over a Unix socket."""
 
     def __init__(self, path: str, timeout: float) -> None:
         super().__init__("lxd-node", timeout=timeout)
@@ -46,10 +44,18 @@ class UnixConnection(HTTPConnection):
 
 
 def within(seconds: float, what: str, condition: Callable[[], Any]) -> Any:
-    """Waits until `condition` gives something true, and returns it; fails after `seconds` (times PATIENCE), saying what
-    was awaited.
+    """Poll `condition` until it returns a true value, and return that value.
 
-    An exception counts as "not yet": members that are away refuse connections."""
+    OSError, ApiError and AssertionError count as "not yet", because offline members refuse connections.
+
+    Args:
+        seconds: Timeout, multiplied by `PATIENCE`.
+        what: Description of the condition for the failure message.
+        condition: Function to poll.
+
+    Raises:
+        AssertionError: The timeout expired.
+    """
     deadline = time.monotonic() + seconds * PATIENCE
     last: object = None
     while time.monotonic() < deadline:
@@ -60,21 +66,21 @@ def within(seconds: float, what: str, condition: Callable[[], Any]) -> Any:
         else:
             if last:
                 return last
-        time.sleep(min(0.02 * PATIENCE**2, 1.5))  # In the lab each answer holds up the work that is awaited.
+        time.sleep(min(0.02 * PATIENCE**2, 1.5))  # Under emulation, frequent polling slows down the awaited work.
     raise AssertionError(f"not within {seconds:g} s: {what}; last: {last!r}")
 
 
 def unhurried(seconds: float) -> float:
-    """A limit for what takes so long on an idle machine: longer by as many times as tasks want each processor."""
+    """Scale a timeout for an idle machine by the load average per CPU, and at least by `PATIENCE`."""
     return seconds * max(PATIENCE, os.getloadavg()[0] / (os.cpu_count() or 1))
 
 
 _MARK = "LXD_NODE_STARTED_IN"
-"""In the environment of all that a `Daemon` starts: its state directory."""
+"""Environment variable that tags every process started by a `Daemon` with its state directory."""
 
 
 class Daemon:
-    """One daemon with its state in `directory`, in the namespace of `host` or (None) in that of the tests."""
+    """A daemon with its state in `directory`, in the network namespace of `host` or else of the tests."""
 
     def __init__(self, directory: Path, host: Host | None = None, name: str = "m1") -> None:
         self.directory = directory
@@ -90,7 +96,7 @@ class Daemon:
 
     @property
     def mounted(self) -> Path:
-        """The state directory as the daemon sees it, with the pools that it has mounted there."""
+        """The state directory as seen in the daemon's mount namespace, including its mounted pools."""
         assert self.process is not None
         return Path(f"/proc/{self.process.pid}/root{self.directory}")
 
@@ -108,7 +114,7 @@ class Daemon:
 
     @property
     def address(self) -> str:
-        """host:port of its API over TLS."""
+        """The host:port of the HTTPS API."""
         return f"{self.host.address if self.host else '127.0.0.1'}:8443"
 
     @property
@@ -118,7 +124,7 @@ class Daemon:
         return {**os.environ, **self.extra, **own}
 
     def start(self, *options: str) -> "Daemon":
-        """Starts the process; `wait_ready` waits for it. Its output goes to DIRECTORY.log."""
+        """Start the process without waiting for it (see `wait_ready`). Output goes to DIRECTORY.log."""
         self.directory.mkdir(mode=0o711, parents=True, exist_ok=True)
         with open(f"{self.directory}.log", "ab") as output, self._inhabited() as inhabit:
             self.process = subprocess.Popen(
@@ -133,13 +139,16 @@ class Daemon:
 
     @contextmanager
     def _inhabited(self) -> Iterator[list[str]]:
-        """What to put before the daemon that the block starts. While containers or helpers of the one before live on,
-        it has the mounts of that one, as on a machine. They are held open for it: a helper may end at any moment."""
+        """Yield the command prefix that starts the daemon in the right namespaces.
+
+        If containers or helpers of the previous daemon survive, the new one joins their mount namespace, as on a real
+        machine. The namespaces are held open because a helper may exit at any time.
+        """
         for pid in processes_of(self.directory) if self.host else ():
             with ExitStack() as stack:
                 try:
                     mounts, net = (stack.enter_context(open(f"/proc/{pid}/ns/{kind}", "rb")) for kind in ("mnt", "net"))
-                    Path(f"/proc/{pid}/root/{self.directory}").stat()  # In a container it is not.
+                    Path(f"/proc/{pid}/root/{self.directory}").stat()  # Fails for a process inside a container.
                 except OSError:
                     continue
                 own = f"/proc/{os.getpid()}/fd"
@@ -154,7 +163,7 @@ class Daemon:
         return ended or os.path.samestat(Path(f"/proc/{self.process.pid}/ns/mnt").stat(), os.fstat(mounts))
 
     def wait_ready(self, seconds: float = 15) -> "Daemon":
-        """Waits until it answers as to a trusted client, `unhurried`; says why when it ended instead."""
+        """Wait until the daemon reports that it is ready. Raise RuntimeError with its output if it exits."""
 
         def ready() -> bool:
             if self.process is not None and self.process.poll() is not None:
@@ -166,19 +175,22 @@ class Daemon:
         return self
 
     def wait_ready_without_quorum(self, seconds: float = 15) -> "Daemon":
-        """Waits until it answers at all: without a quorum it does not get further."""
+        """Wait until the daemon responds to requests. Without quorum it never becomes ready."""
         within(seconds, f"{self.name} answers", lambda: self.request("GET", "/1.0")[0] == 200)
         return self
 
     def output(self) -> str:
-        """What it has written so far."""
+        """Return the daemon's output so far."""
         path = Path(f"{self.directory}.log")
         return path.read_text(errors="replace") if path.exists() else ""
 
     def request(
         self, method: str, path: str, body: object = None, headers: dict[str, str] | None = None, timeout: float = 30
     ) -> tuple[int, dict[str, str], bytes]:
-        """(status, headers in lower case, body) of one request over the unix socket; bytes are sent as they are."""
+        """Send a request over the Unix socket and return (status, headers with lowercase names, body).
+
+        A body that is not bytes is sent as JSON.
+        """
         connection = UnixConnection(str(self.socket), timeout * PATIENCE)
         try:
             data = body if isinstance(body, bytes) or body is None else json.dumps(body)
@@ -191,7 +203,11 @@ class Daemon:
     def ask(
         self, method: str, path: str, body: object = None, headers: dict[str, str] | None = None, timeout: float = 60
     ) -> Any:
-        """The metadata of the answer; an operation is waited for. ApiError with the daemon's words when it fails."""
+        """Send a request, wait for its operation if there is one, and return the response metadata.
+
+        Raises:
+            ApiError: The request or its operation failed.
+        """
         status, _headers, data = self.request(method, path, body, headers, timeout)
         envelope = json.loads(data)
         if status >= 400:
@@ -221,7 +237,7 @@ class Daemon:
     def lxc(
         self, *argv: str, stdin: bytes = b"", check: bool = True, timeout: float = 60
     ) -> subprocess.CompletedProcess[bytes]:
-        """Runs Debian's `lxc` client against this daemon, for `timeout` seconds at most (`unhurried`)."""
+        """Run Debian's `lxc` client against this daemon. `timeout` is scaled by `unhurried`."""
         done = subprocess.run(
             [*(self.host.enter if self.host else []), "lxc", *argv],
             env=self.environment,
@@ -236,7 +252,7 @@ class Daemon:
         return done
 
     def found(self, **preseed: Any) -> None:
-        """Makes this server the first one of a cluster, with what a preseed gives it (`storage_pools=[...]`)."""
+        """Bootstrap a cluster on this server, with extra preseed sections such as `storage_pools=[...]`."""
         wanted = {
             "config": {"core.https_address": self.address, "core.trust_password": PASSWORD},
             "cluster": {"enabled": True, "server_name": self.name},
@@ -245,7 +261,7 @@ class Daemon:
         self.command("init", "--preseed", stdin=json.dumps(wanted).encode())
 
     def command(self, *argv: str, stdin: bytes = b"", check: bool = True) -> subprocess.CompletedProcess[bytes]:
-        """Runs the `lxd-node` command on this state directory."""
+        """Run the `lxd-node` command on this state directory."""
         enter = self.host.enter if self.host else []
         done = subprocess.run(
             [*enter, str(LXD_NODE), *argv],
@@ -259,13 +275,13 @@ class Daemon:
         return done
 
     def kill(self) -> None:
-        """kill -9, as a power cut of the process."""
+        """Kill the daemon with SIGKILL and wait for it to exit."""
         self.signal(signal.SIGKILL)
         assert self.process is not None
         self.process.wait(10)
 
     def end(self) -> None:
-        """Ends it as an upgrade does: its containers run on."""
+        """Stop the daemon with SIGTERM, as an upgrade does. Its containers keep running."""
         self.signal(signal.SIGTERM)
         assert self.process is not None
         self.process.wait(unhurried(20))
@@ -275,7 +291,7 @@ class Daemon:
         self.process.send_signal(number)
 
     def stop(self) -> None:
-        """Ends the daemon and its containers, and what it left on the host."""
+        """Shut down the daemon and its containers, and clean up the host."""
         if self.process is not None and self.process.poll() is None:
             self.signal(signal.SIGCONT)
             self.signal(signal.SIGPWR)
@@ -287,7 +303,7 @@ class Daemon:
         self.sweep()
 
     def sweep(self) -> None:
-        """Ends containers and helpers that belong to this state directory and outlived its daemon, then unmounts."""
+        """Kill the containers and helpers that outlived the daemon, and unmount its mounts."""
         for pid in processes_of(self.directory):
             try:
                 os.kill(pid, signal.SIGKILL)
@@ -299,9 +315,11 @@ class Daemon:
 
 
 def processes_of(directory: Path) -> list[int]:
-    """A daemon that was started here, with its monitors and helpers. Others may have LXD_DIR in their environment, such
-    as the shell of who looks at it."""
-    mark = f" {directory}/".encode()  # With the space, /demo is not found in /other/demo.
+    """Return the PIDs of the daemon started in `directory` and of its monitors and helpers.
+
+    LXD_DIR cannot identify them, because unrelated processes such as a developer's shell may also set it.
+    """
+    mark = f" {directory}/".encode()  # The space prevents /demo from matching /other/demo.
     user_namespace = Path("/proc/self/ns/user").readlink()
     found = []
     for entry in Path("/proc").iterdir():
@@ -310,7 +328,7 @@ def processes_of(directory: Path) -> list[int]:
         try:
             is_host_root = entry.stat().st_uid == 0 and (entry / "ns/user").readlink() == user_namespace
             if not is_host_root and f"\nNSpid:\t{entry.name}\n".encode() not in (entry / "status").read_bytes():
-                continue  # One of a container, which may have its memory locked.
+                continue  # A container process: reading its cmdline could block on its memory lock.
             words = (entry / "cmdline").read_bytes() + b"\0" + (entry / "environ").read_bytes()
         except OSError:
             continue
@@ -320,7 +338,7 @@ def processes_of(directory: Path) -> list[int]:
 
 
 class Cluster:
-    """Members 1 to N in namespaces of one switch, with their state in `directory`/mI."""
+    """Members 1 to N in network namespaces on one switch, with their state in `directory`/mI."""
 
     def __init__(self, directory: Path, members: int, prefix: str, network: str = "10.94.0") -> None:
         self.switch = Switch(prefix, network)
@@ -329,11 +347,11 @@ class Cluster:
         ]
 
     def __getitem__(self, number: int) -> Daemon:
-        """The member with a number, from 1 on."""
+        """Return the member with the given 1-based number."""
         return self.members[number - 1]
 
     def start(self) -> "Cluster":
-        """Starts every daemon and waits until each answers. Namespaces that a killed run has left go first."""
+        """Remove the namespaces left by a killed run, start every daemon and wait until all are ready."""
         self.switch.down()
         self.switch.up(len(self.members))
         for member in self.members:
@@ -343,19 +361,19 @@ class Cluster:
         return self
 
     def form(self, **preseed: Any) -> "Cluster":
-        """Makes the first member the cluster, and lets the others join it one after the other."""
+        """Bootstrap the cluster on the first member and join the others one at a time."""
         self.members[0].found(**preseed)
         for member in self.members[1:]:
             self.join(member)
         return self
 
     def join(self, member: Daemon, through: Daemon | None = None) -> None:
-        """Lets a fresh member join, through the first if no other is named."""
+        """Join a new member through `through`, by default the first member."""
         wanted = {"cluster": self.join_request(member, through)}
         member.command("init", "--preseed", stdin=json.dumps(wanted).encode())
 
     def join_request(self, member: Daemon, through: Daemon | None = None) -> dict[str, Any]:
-        """The body of PUT /1.0/cluster with which a member joins, through the first if no other is named."""
+        """Return the PUT /1.0/cluster body that joins `member` through `through`, by default the first member."""
         through = through or self.members[0]
         return {
             "enabled": True,
@@ -368,7 +386,7 @@ class Cluster:
         }
 
     def leader(self) -> Daemon:
-        """The member that leads, as the members that answer see it; one that has left the cluster leads nobody here."""
+        """Wait until a running member reports a leader that belongs to this cluster, and return the leader."""
 
         def ask() -> Daemon | None:
             for member in self.members:
@@ -382,7 +400,7 @@ class Cluster:
         return found
 
     def stop(self) -> None:
-        """Ends all members and removes their namespaces."""
+        """Stop all members and remove their namespaces."""
         for member in self.members:
             member.stop()
         self.switch.down()

@@ -1,8 +1,4 @@
-"""A server on which operations on containers are tried while its power is cut: also at the moment at which one has just
-succeeded.
-
-Owns what a host loses with its power; what must hold afterwards is `ground.py`'s, and what of the disk is lost
-`power.py`'s."""
+"""Crash fixture that simulates a power loss during or immediately after an operation."""
 
 import os
 import shutil
@@ -20,12 +16,14 @@ from tests.harness.scene import groups
 
 _SIZE = "4G"
 _THAWED = {"freezer.state": "THAWED", "cgroup.freeze": "0"}
-"""What lets the processes of a control group die, in the file of either version."""
+"""Freezer file and value, for cgroup v1 and v2, that thaw processes so that they can be killed."""
 
 
 class Dark(Ground):
-    """Its state directory is a disk of its own. Its power is cut after each operation, or before lines of ours
-    (`at_lines`)."""
+    """A crash fixture whose state directory is on a disk that loses unsynced writes.
+
+    Power is cut after each operation or, with `at_lines`, before each traced source line.
+    """
 
     def __init__(
         self, directory: Path, prefix: str, works: Mapping[str, Work], driver: str = "dir", *, at_lines: bool = False
@@ -43,13 +41,13 @@ class Dark(Ground):
         self._disk.unmount()
 
     def record(self) -> list[Death]:
-        """A container that was frozen runs after a power cut, since it starts anew: that one is left out."""
+        """Return the crash points. "freeze" is skipped: a frozen container restarts as running after a power loss."""
         if self._at_lines:
             return super().record()
         return [Death(name, "power", END) for name in self.works if name != "freeze"]
 
     def mark(self, text: str) -> None:
-        """A file that is written into a container is on the disk when somebody syncs it, as everywhere."""
+        """Write the marker file and sync it, because only synced writes survive."""
         super().mark(text)
         run("sync", "--file-system", str(self.server.mounted / "storage-pools/default/containers" / self.name))
 
@@ -59,7 +57,7 @@ class Dark(Ground):
         return died
 
     def _cut_power(self) -> None:
-        """Without power there are no processes, mounts, links and control groups, and no temporary files."""
+        """Simulate a power loss and reboot, dropping all processes, mounts, links, cgroups and temporary files."""
         pools = {loop for loop, file in _loops().items() if file.startswith(f"{self.server.directory}/")}
         self.server.kill()
         self._disk.freeze()
@@ -87,10 +85,10 @@ class Dark(Ground):
 
 
 def _loops() -> dict[tuple[str, str], str]:
-    """The loop devices, with the inodes of their files, and the paths of these as long as they are mounted."""
+    """Map (loop device, backing inode) to the backing file's path, which is valid while it is mounted."""
     lines = run("losetup", "--list", "--noheadings", "--output", "NAME,BACK-INO,BACK-FILE").splitlines()
     rows = [line.split(maxsplit=2) for line in lines]
-    return {(row[0], row[1]): row[2] for row in rows if len(row) == 3}  # That of another test may be going just now.
+    return {(row[0], row[1]): row[2] for row in rows if len(row) == 3}  # Another test's device may be detaching.
 
 
 def _kill(pids: Iterable[int]) -> None:

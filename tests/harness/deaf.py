@@ -1,15 +1,16 @@
-"""Root inside a container who mounts a file system that stops answering: whoever looks into it waits for ever.
+"""Attack script that makes host processes hang on an unresponsive FUSE file system.
 
-Run in the user namespace of a container with the file of its mount namespace and a path there. A file system of its own
-(FUSE) is closed to processes of the host; below an overlay it is not. With the word `file` as well it has one of that
-name, and answers everything but that somebody closes it.
+Run it in a container's user namespace. The arguments select the attack:
 
-With the number of a process alone it writes where that does, from memory that is never there: the kernel holds the lock
-of the pipe or terminal. With a directory alone it lists that into such memory, while somebody waits to make something
-there: then the kernel lets nobody look for a name that it does not remember. With a slash at its end nobody waits.
-
-Without a path it locks the memory of a process instead, so that nobody can read its command line: whoever may use
-/dev/fuse can, in namespaces of his own."""
+- MOUNT_NAMESPACE PATH: Mount a hung file system at PATH, below an overlay because host processes cannot access a
+  container's FUSE mount directly.
+- MOUNT_NAMESPACE PATH file: Serve a file and answer every request except FLUSH, so that close() hangs.
+- PID: Write to that process's stdout from a page that never arrives, holding the pipe or terminal lock.
+- DIRECTORY: List it into such a page while another process waits to create an entry, which blocks all uncached lookups.
+  With a trailing slash, no process waits.
+- No arguments: Hold a process's mmap lock so that reading its cmdline hangs. Any user with access to /dev/fuse can do
+  this in namespaces of their own.
+"""
 
 import ctypes
 import mmap
@@ -25,7 +26,7 @@ _LOOKUP, _GETATTR, _OPEN, _READ, _STATFS, _INIT, _OPENDIR, _READDIR, _RELEASEDIR
 _FLUSH = 25
 _NOT_THERE, _FAILED, _NOT_SERVED = 2, 5, 38
 _PLACE = "/etc/hostname"
-"""Any file."""
+"""An arbitrary existing file to mount over."""
 _FILE, _SIZE = 0o100644, 4096
 
 
@@ -46,10 +47,10 @@ _LARGE = 2 << 20
 _OF_FILE = {
     _LOOKUP: struct.pack("<4Q2I", 2, 0, 1, 1, 0, 0) + _attributes(_FILE, _LARGE)[16:],
     _GETATTR: _attributes(_FILE, _LARGE),
-    _OPEN: struct.pack("<QII", 1, 1, 0),  # What is read goes by no cache, so that it may come in parts.
+    _OPEN: struct.pack("<QII", 1, 1, 0),  # Direct I/O, which allows short reads.
     _READ: bytes(4096),
 }
-"""To who asks for a file, or looks for one."""
+"""FUSE replies to lookups and to requests for the file."""
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -60,8 +61,10 @@ def _mount(source: bytes, target: str, kind: bytes, options: str) -> None:
 
 
 def _answer(requests: int, answers: dict[int, bytes], of_file: dict[int, bytes] | None = None, never: int = 0) -> int:
-    """Answers one request, if there is one; returns its kind. `of_file`: the answers to who asks for a file, or looks
-    for one. `never`: the kind that gets none."""
+    """Answer one pending FUSE request and return its opcode, or 0 if there is none.
+
+    `of_file` overrides `answers` for lookups and file requests. The opcode `never` gets no reply.
+    """
     try:
         request = os.read(requests, 1 << 17)
     except BlockingIOError:
@@ -77,31 +80,31 @@ def _answer(requests: int, answers: dict[int, bytes], of_file: dict[int, bytes] 
 
 
 def _serve_place() -> int:
-    """Has a file system of ours at `_PLACE`, which is a file; returns where its requests come."""
+    """Mount a single-file FUSE file system at `_PLACE` and return its /dev/fuse descriptor."""
     requests = os.open("/dev/fuse", os.O_RDWR)
     _mount(b"none", _PLACE, b"fuse", f"fd={requests},rootmode=100000,user_id=0,group_id=0")
     return requests
 
 
 _pages: list[mmap.mmap] = []
-"""What is mapped, for as long as this process lives."""
+"""Keeps the mappings alive for the lifetime of the process."""
 
 
 def _map_place() -> int:
-    """The address of its first page."""
+    """Map the FUSE file and return the address of its first page."""
     with open(_PLACE, "rb") as file:
         _pages.append(mmap.mmap(file.fileno(), _SIZE, flags=mmap.MAP_PRIVATE))
     return ctypes.addressof(ctypes.c_char.from_buffer(_pages[-1]))
 
 
 def hold_lock(target: str) -> None:
-    """Says when the kernel waits for the memory."""
+    """Make the kernel hold a lock of `target` during a page fault that never completes, then report readiness."""
     is_process = target.isdigit()
     held = _libc.syscall(_PIDFD_GETFD, os.pidfd_open(int(target)), 1, 0) if is_process else os.open(target, os.O_RDONLY)
     assert held >= 0 and _libc.unshare(_CLONE_NEWNS) == 0
     requests = _serve_place()
     if not os.fork():
-        os.close(requests)  # All ends with who answers.
+        os.close(requests)  # Let everything unblock when the FUSE server exits.
         (_libc.write if is_process else _libc.getdents64)(held, ctypes.c_void_p(_map_place()), _SIZE)
         os._exit(0)
     while _answer(requests, _ANSWERS | {_GETATTR: _attributes(_FILE, _SIZE)}, never=_READ) != _READ:
@@ -113,8 +116,11 @@ def hold_lock(target: str) -> None:
 
 
 def _wait_for_room(directory: str, requests: int) -> None:
-    """Has a process make something in a directory that somebody lists. Not a thread: it could not be killed, and
-    `requests` would not end. Newer kernels do not let it wait in control groups: it ends there."""
+    """Make a child process block on the directory's lock by creating an entry.
+
+    A thread could not be killed and would keep `requests` open. In cgroup directories, newer kernels do not block the
+    child, so it exits.
+    """
     child = os.fork()
     if not child:
         os.close(requests)
@@ -125,27 +131,27 @@ def _wait_for_room(directory: str, requests: int) -> None:
 
 
 def lock_memory() -> None:
-    """Says when it is locked. The kernel lets the lock go for the first reads of a page, and holds it for the third."""
+    """Hold the mmap lock, then report readiness. The kernel keeps the lock only for the third read of a page."""
     requests = _serve_place()
     if not os.fork():
         _touch()
     reads = 0
     while reads < 2:
         reads += _answer(requests, _ANSWERS | {_GETATTR: _attributes(_FILE, _SIZE)}) == _READ
-    time.sleep(0.2)  # It asks for the third time, and the other thread waits for the lock.
+    time.sleep(0.2)  # Let the third read start and the other thread queue for the lock.
     print("deaf", flush=True)
     time.sleep(60)
 
 
 def _touch() -> None:
-    """One thread waits for a page of the file, another one to change the memory, and who reads that waits for both."""
+    """Fault on the file in one thread and remap memory in another, so that readers of the memory block."""
     threading.Thread(target=_libc.strlen, args=(ctypes.c_void_p(_map_place()),)).start()
     while True:
         mmap.mmap(-1, _SIZE).close()
 
 
 def main(namespace: str, path: str, file: str = "") -> None:
-    """Says when it has stopped to answer, or has the `file`."""
+    """Mount the hung file system at `path`, then report readiness."""
     assert _libc.setns(os.open(namespace, os.O_RDONLY), _CLONE_NEWNS) == 0
     for folder in ("/tmp/deaf", "/tmp/empty"):
         os.makedirs(folder, exist_ok=True)  # noqa: PTH103

@@ -1,7 +1,7 @@
-"""Daemons that die before a line of ours, for `scripts/every-line`: which deaths there are, each of them taken once.
+"""Enumerate crash points, at which a daemon is killed before a source line, and exercise each once.
 
-Owns the order in which they are taken; refuses to know what is asked of a daemon meanwhile and what must hold
-afterwards (a `Ground` does), and how it dies at a line (`doomed.py` does)."""
+Used by `scripts/every-line`. A `Ground` supplies the operations and the invariants.
+"""
 
 import shutil
 import sys
@@ -20,14 +20,19 @@ from tests.harness.doomed import FILES, RECORD, TIMES
 
 ROOT = Path(__file__).resolve().parents[2]
 END = "end"
-"""In the place of a line: the operation has just succeeded."""
+"""Pseudo line for a crash immediately after the operation succeeds."""
 _FAILURES = (AssertionError, ApiError, OSError, RuntimeError, SubprocessError)
 
 
 @dataclass(frozen=True)
 class Death:
-    """A daemon that dies before a line. `what` is asked for meanwhile, `who` dies: the one that is asked ("host"), or
-    another one that takes part."""
+    """A crash before a source line.
+
+    Attributes:
+        what: The operation in progress.
+        who: The daemon that crashes: "host" if it received the request, or the role of another participant.
+        line: The source line.
+    """
 
     what: str
     who: str
@@ -38,8 +43,11 @@ class Death:
 
 
 class Ground(Protocol):
-    """Daemons in `directory`. `record` lists the deaths that they can die; `die` lets them die one, and says whether it
-    came about. AssertionError when something does not hold afterwards; the ground is of no use then."""
+    """A crash fixture with daemons in `directory`.
+
+    `record` lists the crash points. `die` exercises one and returns whether it was reached. It raises AssertionError if
+    an invariant fails, after which the fixture is unusable.
+    """
 
     directory: Path
 
@@ -53,8 +61,14 @@ Found = Callable[[], AbstractContextManager[Ground]]
 
 @dataclass
 class Report:
-    """`recorded`: all deaths that there are; `reached`: those that came about; `missed`: those whose line was not run
-    through; `failed`: those after which something did not hold, and what, in words."""
+    """Results of a sweep.
+
+    Attributes:
+        recorded: All crash points.
+        reached: The points at which a daemon crashed.
+        missed: The points whose line was not executed again.
+        failed: Failure messages by crash point.
+    """
 
     recorded: list[Death] = field(default_factory=list)
     reached: list[Death] = field(default_factory=list)
@@ -62,7 +76,7 @@ class Report:
     failed: dict[Death, str] = field(default_factory=dict)
 
     def table(self) -> Iterator[str]:
-        """A line for each `what`: lines, deaths, failures."""
+        """Yield one row per operation with its numbers of lines, crashes and failures."""
         yield f"{'':24}{'lines':>8}{'deaths':>8}{'failures':>10}"
         for what in dict.fromkeys(death.what for death in self.recorded):
             counts = (sum(one.what == what for one in found) for found in (self.recorded, self.reached, self.failed))
@@ -78,9 +92,11 @@ def every_line(
     tell: Callable[[str], object] = print,
     folders: Sequence[str] = ("",),
 ) -> Report:
-    """Takes each `step`th death from the `first` on, of those before lines of files below these folders. One whose line
-    is not run through is tried again, `tries` times in all: tasks take turns in no fixed order. After a death that went
-    wrong all is founded anew."""
+    """Exercise every `step`th crash point, starting at `first`, in the files below `folders`.
+
+    A point that is not reached gets up to `tries` attempts, because task scheduling is not deterministic. The fixture
+    is recreated after a failure.
+    """
     report, due, tried = Report(), deque[Death](), Counter[Death]()
     while due or not report.recorded:
         death: Death | None = None
@@ -107,7 +123,7 @@ def every_line(
 
 @contextmanager
 def place() -> Iterator[Path]:
-    """A directory with a short path, which stays when something goes wrong in the block."""
+    """Provide a temporary directory with a short path, which is kept if the block raises."""
     directory = Path(tempfile.mkdtemp(prefix="lxdn-lines-", dir="/tmp"))
     directory.chmod(0o711)
     yield directory
@@ -115,7 +131,7 @@ def place() -> Iterator[Path]:
 
 
 def doom(daemon: Daemon, files: Iterable[str], times: int = 1) -> None:
-    """Lets a daemon that starts next die before lines of these files, at each of the first `times` times."""
+    """Make the daemon's next start trace `files`, with crash points at the first `times` hits of each line."""
     files = list(files)
     if gone := [name for name in files if not (ROOT / name).is_file()]:
         raise FileNotFoundError(f"files that have moved would be passed over: {', '.join(gone)}")
@@ -124,14 +140,14 @@ def doom(daemon: Daemon, files: Iterable[str], times: int = 1) -> None:
 
 
 def order(daemon: Daemon, line: str) -> None:
-    """Lets it die before a line; "" is never."""
+    """Tell the daemon to crash before `line`. An empty string disarms it."""
     Path(f"{daemon.directory}.order").write_text(line)
     daemon.signal(SIGUSR1)
 
 
 @contextmanager
 def recorded(daemon: Daemon) -> Iterator[list[str]]:
-    """The lines that a daemon runs through in the block, in their order; they are in the list afterwards."""
+    """Record the lines that the daemon executes during the block. The yielded list is filled on exit."""
     lines: list[str] = []
     file = Path(f"{daemon.directory}.lines")
     before = file.stat().st_size
@@ -142,12 +158,12 @@ def recorded(daemon: Daemon) -> Iterator[list[str]]:
 
 
 def is_dead(daemon: Daemon) -> bool:
-    """Whether it has ended."""
+    """Return whether the daemon has exited."""
     return daemon.process is None or daemon.process.poll() is not None
 
 
 def has_died(daemon: Daemon) -> bool:
-    """Whether it is dead, or about to be: its clients learn it a little earlier than its parent."""
+    """Return whether the daemon exits within 0.5 s. Clients notice a crash slightly before the parent does."""
     assert daemon.process is not None
     with suppress(TimeoutExpired):
         daemon.process.wait(0.5)
@@ -155,7 +171,7 @@ def has_died(daemon: Daemon) -> bool:
 
 
 def take_death(daemon: Daemon) -> bool:
-    """Whether it has died. Starts it again then; else it dies no more."""
+    """Restart the daemon if it crashed, otherwise disarm it. Return whether it crashed."""
     if has_died(daemon):
         daemon.start().wait_ready(30)
         return True

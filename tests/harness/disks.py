@@ -1,6 +1,4 @@
-"""Disks and disk threads for drivers that run without files: in memory, with power cuts, at once or after a while.
-
-Owns what a power cut and a killed process leave of files and jobs; refuses to know what is in them."""
+"""In-memory disks and disk workers that simulate power loss, process kills and I/O errors."""
 
 import contextlib
 import errno
@@ -14,11 +12,11 @@ from lxdnode.raft.worker import Done, Job
 
 
 class Stopped(Exception):
-    """The process or the power ended in the middle of a job."""
+    """A simulated kill or power loss interrupted a job."""
 
 
 class _File:
-    """What a process sees of a file, and what is on the disk: sectors get there in any order, until a sync."""
+    """A file's page cache and on-disk content. Until a sync, sectors reach the disk in any order."""
 
     def __init__(self) -> None:
         self.data = bytearray()
@@ -39,7 +37,7 @@ class _File:
         self._dirty.clear()
 
     def fail_sync(self) -> None:
-        """The kernel gives up: what it did not write counts as written from now on."""
+        """Simulate a failed fsync: the kernel marks the unwritten pages clean."""
         self._dirty.clear()
 
     def evict(self) -> None:
@@ -47,7 +45,7 @@ class _File:
             self.data = self.disk + bytes(len(self.data) - len(self.disk))
 
     def cut_power(self, chance: random.Random) -> None:
-        """A part of what was not synced is there: up to some byte, and with holes."""
+        """Keep a random prefix of the unsynced data, possibly with holes."""
         missing = chance.choice((0.0, 0.3))
         del self.data[chance.randint(min(len(self.disk), len(self.data)), len(self.data)) :]
         self._store({sector for sector in sorted(self._dirty) if chance.random() >= missing})
@@ -61,22 +59,23 @@ class _File:
 
 
 class MemoryDisk:
-    """A directory whose names reach the disk in the order in which they changed, until its next sync.
+    """An in-memory directory whose unsynced entry changes reach the disk in order.
 
-    `off`: what is asked of it in vain, to show that it is needed."""
+    `off` names durability mechanisms to disable, so that tests can show that they are needed.
+    """
 
     def __init__(self, chance: random.Random, off: Collection[str] = ()) -> None:
         self._chance = chance
         self._off = off
         self._files: dict[str, _File] = {}
         self._durable: dict[str, _File] = {}
-        self._changes: list[dict[str, _File | None]] = []  # of names, not yet durable; None: removed
+        self._changes: list[dict[str, _File | None]] = []  # Unsynced entry changes; None is a removal.
         self.full = self.was_full = False
-        self.copies = False  # on write, and so needs room for names and sizes as well
-        self.failing = self.was_failing = False  # every sync gives EIO
+        self.copies = False  # Copy-on-write: metadata changes also need free space.
+        self.failing = self.was_failing = False  # Every sync fails with EIO.
         self.slowness = 1.0
-        self.received: set[str] = set()  # snapshots of other members
-        self.fuse: int | None = None  # operations until the process or the power ends
+        self.received: set[str] = set()  # Snapshots received from other members.
+        self.fuse: int | None = None  # Operations left until the simulated crash.
 
     def names(self) -> list[str]:
         return list(self._files)
@@ -135,10 +134,10 @@ class MemoryDisk:
             self._rename({name: None})
 
     def release(self, name: str) -> None:
-        """No file is held open."""
+        """Do nothing: no file is held open."""
 
     def close(self) -> None:
-        """Nothing is held open."""
+        """Do nothing: no file is held open."""
 
     def _burn(self) -> None:
         if self.fuse is not None:
@@ -173,31 +172,31 @@ class MemoryDisk:
         self._durable, self._changes = self._files.copy(), []
 
     def flip(self, name: str, size: int | None = None) -> None:
-        """One bit of what is durable in a file is wrong, of its first `size` bytes."""
+        """Flip one random bit in the first `size` bytes of a file, also on disk."""
         data = bytearray(self.read(name))
         data[self._chance.randrange(size or len(data))] ^= 1 << self._chance.randrange(8)
         self.hold(name, bytes(data))
 
     def hold(self, name: str, data: bytes) -> None:
-        """A file has this content, on the disk as well."""
+        """Set a file's content, also on disk."""
         file = self._files[name] = self._durable[name] = _File()
         file.write(0, data)
         file.sync()
 
     def stop_in(self, job: Job, operations: int) -> None:
-        """The process or the power ends in a job, after so many operations."""
+        """Run a job and interrupt it after `operations` disk operations."""
         self.fuse = operations
         with contextlib.suppress(Stopped, Damaged, OSError):
             job()
         self.fuse = None
 
     def evict(self) -> None:
-        """The kernel drops from the page cache what it takes for written."""
+        """Drop clean pages from the page cache."""
         for file in self._files.values():
             file.evict()
 
     def cut_power(self) -> None:
-        """Files lose what was not synced, or some sectors of it; names are as they were after some change."""
+        """Lose some or all unsynced sectors and a random suffix of the unsynced entry changes."""
         for change in self._changes[: self._chance.randint(0, len(self._changes))]:
             _change(self._durable, change)
         for file in self._durable.values():
@@ -215,7 +214,7 @@ def _change(names: dict[str, _File], change: dict[str, _File | None]) -> None:
 
 
 class SimulatedWorker:
-    """Does jobs in order, each after a random while; a power cut or a kill stops it in the middle of one."""
+    """A disk worker that runs jobs in order after random delays, and can crash in the middle of one."""
 
     def __init__(
         self,
@@ -253,17 +252,17 @@ class SimulatedWorker:
         self._dead = True
         if self._jobs and chance.random() < 0.7:
             disk.stop_in(self._jobs[0][0], chance.randint(0, 3))
-        self._jobs.clear()  # A member that heals still has the workers of its last life, and can be killed again.
+        self._jobs.clear()  # A resyncing member still has the workers of its previous run, and can be killed again.
 
 
 def believe(journal: Journal, off: Collection[str]) -> None:
-    """Without `starts_renew` what a start has read counts as durable."""
+    """Treat the data read at startup as durable if `starts_renew` is disabled."""
     if "starts_renew" in off:
         journal.complete()
 
 
 class HeldWorker:
-    """Does jobs at once, or when the test lets it."""
+    """A disk worker that runs jobs when they are collected, unless the test sets `held`."""
 
     def __init__(self) -> None:
         self.held = False

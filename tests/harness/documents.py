@@ -1,4 +1,4 @@
-"""Documents that rules are tried on: what a rule writes is applied in memory, without a log."""
+"""An in-memory database for testing transaction functions without a Raft log."""
 
 from collections.abc import Callable
 from typing import TypeVar
@@ -10,13 +10,13 @@ T = TypeVar("T")
 
 
 class Documents:
-    """All of them, none at first."""
+    """An initially empty database."""
 
     def __init__(self) -> None:
         self.state = State()
 
     def do(self, rule: Callable[[Draft], T]) -> T:
-        """Runs a rule and applies what it wrote; returns what it answered."""
+        """Run a transaction function, apply its writes and return its result."""
         draft = Draft(self.state)
         answer = rule(draft)
         if not draft.is_empty:
@@ -25,5 +25,5 @@ class Documents:
 
     @property
     def view(self) -> View:
-        """A snapshot."""
+        """A read snapshot of the current state."""
         return View(self.state)

@@ -1,7 +1,7 @@
-"""`python -m tests.harness.doomed daemon`: the daemon, which dies before a line of its own that a test names.
+"""Run the daemon under a tracer that kills it before a source line chosen by a test.
 
-Owns the tracing, in a program of its own so that the daemon needs to know nothing of it; which lines, and what must
-hold afterwards, is `every_line.py`'s."""
+This is a separate entry point so that the daemon needs no test hooks.
+"""
 
 import os
 import signal
@@ -17,7 +17,7 @@ from lxdnode.node.cli import main
 
 RECORD = "record"
 FILES, TIMES = "DOOMED_FILES", "DOOMED_TIMES"
-"""Variables of the environment: the files of ours whose lines count, and how often each of them does."""
+"""Environment variables: the source files to trace, and how many hits of each line count."""
 _files = frozenset(os.environ.get(FILES, "").split())
 
 
@@ -28,16 +28,20 @@ def _traced(path: str) -> str | None:
 
 
 class Doom:
-    """An order is `record` (lines, the first `times` times of each, into `recorded`), the line to die before
-    (`node/cluster/sessions.py:88`, or `...:88#2` at its second time), or "". It is read from a file at each SIGUSR1."""
+    """A tracer that reads a command from a file on each SIGUSR1.
+
+    The command is "record" (log the first `times` hits of each line), a line to crash before (`PATH:88`, or `PATH:88#2`
+    for its second hit), or empty.
+    """
 
     def __init__(self, order: Path, recorded: Path, times: int) -> None:
         self._order = order
-        self._recorded = recorded.open("a", buffering=1)  # Open: a thread may have entered a container's mounts.
+        # Open it now: a thread may enter a container's mount namespace.
+        self._recorded = recorded.open("a", buffering=1)
         self._times = times
         self._target = ""
         self._seen: Counter[str] = Counter()
-        threading.settrace(self._enter)  # Those that trio keeps for later work may begin before an order comes.
+        threading.settrace(self._enter)  # Cached trio worker threads may start before a command arrives.
         signal.signal(signal.SIGUSR1, self._take)
 
     def _take(self, _number: int, _frame: FrameType | None) -> None:

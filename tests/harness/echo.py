@@ -1,6 +1,4 @@
-"""Servers that answer what they are told, and clients, as processes in the namespaces of hosts and containers.
-
-Owns their sockets; refuses to know what stands between them."""
+"""Echo servers and clients that run as processes in host or container namespaces."""
 
 import array
 import inspect
@@ -16,9 +14,16 @@ from typing import Any
 
 @contextmanager
 def serve(enter: Sequence[str], address: str, user: int | None = None, directory: str = "/") -> Iterator[None]:
-    """A server at `tcp:ADDRESS:PORT`, `udp:ADDRESS:PORT` or `unix:PATH`, in the namespaces that `enter` enters, as the
-    host's `user`, with a relative path in `directory`. It answers its address, `<uid of the client>` if that came by a
-    unix socket, and what it was told."""
+    """Run an echo server during the block.
+
+    It replies with its address, `<client UID>` on a Unix socket, and the received data.
+
+    Args:
+        enter: Command prefix that enters the namespaces.
+        address: `tcp:ADDRESS:PORT`, `udp:ADDRESS:PORT` or `unix:PATH`.
+        user: Host UID and GID to run as.
+        directory: Working directory, for a relative socket path.
+    """
     with subprocess.Popen(
         [*enter, *_python(), "serve", address],
         stdout=subprocess.PIPE,
@@ -35,7 +40,10 @@ def serve(enter: Sequence[str], address: str, user: int | None = None, directory
 
 
 def talk(enter: Sequence[str], address: str, words: str) -> str:
-    """The answer to some words; AssertionError when nobody answers. `FD` passes a descriptor of /etc/hostname along."""
+    """Send a message and return the reply, or raise AssertionError if there is none.
+
+    The message "FD" also passes a descriptor of /etc/hostname.
+    """
     command = [*enter, *_python(), "talk", address, words]
     done = subprocess.run(command, capture_output=True, text=True, timeout=20)
     assert done.returncode == 0, done.stderr

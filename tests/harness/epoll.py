@@ -1,4 +1,4 @@
-"""Inspects the epoll instances of a process through /proc."""
+"""Inspect the epoll instances of a process through /proc."""
 
 import re
 from contextlib import suppress

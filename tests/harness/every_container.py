@@ -1,6 +1,4 @@
-"""The operations on containers that `scripts/every-line` tries: what each needs, does and leaves.
-
-Owns the operations; what must hold when the daemon dies in one is `ground.py`'s."""
+"""Container operations for the crash-point sweep, each with its setup, undo and teardown."""
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -18,7 +16,7 @@ def _on(
     running: bool = False,
     first: Callable[[Ground], None] = nothing,
 ) -> Work:
-    """An operation on the container, with its snapshot `one` and backup `b`, after `first`."""
+    """Return a scenario that acts on a container with snapshot "one" and backup "b", prepared by `first`."""
 
     def begin(ground: Ground) -> None:
         ground.make()
@@ -117,14 +115,14 @@ WORKS: Mapping[str, Work] = {
     "delete": Work(Ground.delete, Ground.make, Ground.make, Ground.delete),
     **VOLUMES,
 }
-"""The operations by name. A running container is not renamed: that is refused."""
+"""Scenarios by name. Renaming a running container is absent because the API rejects it."""
 
 
 @contextmanager
 def founded(
     names: Sequence[str] | None = None, driver: str = "dir", kind: Callable[..., Ground] = Ground
 ) -> Iterator[Ground]:
-    """A server for operations of these names, None is all, with pools of a driver."""
+    """Provide a crash fixture for the named scenarios (default: all) on pools of `driver`."""
     with place() as directory:
         ground = kind(directory, f"le{os.getpid():x}", {name: WORKS[name] for name in names or WORKS}, driver)
         try:

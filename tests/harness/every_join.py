@@ -1,7 +1,8 @@
-"""Joins and removals for `scripts/every-line`: afterwards the members, whom they trust, and the Raft configuration must
-agree everywhere, and the same command must succeed.
+"""Join and removal scenarios for the crash-point sweep.
 
-Owns the cycle and its judgement; how one dies is `deaths.py`'s."""
+After a crash, repeating the command must succeed, and all members must agree on the member list, the trusted
+certificates and the Raft configuration.
+"""
 
 import json
 import os
@@ -45,11 +46,11 @@ FILES = (
     "raft/membership.py",
     "raft/segments.py",
 )
-"""What joins, leaves and removals run through."""
+"""The source files that joins and removals execute."""
 
 
 class Ground:
-    """Two members, of which one votes, and a guest: with it three vote. So each join and each removal moves votes."""
+    """Two members with one voter, and a guest whose join makes three. Every join or removal changes the voters."""
 
     def __init__(self, directory: Path, prefix: str, network: str) -> None:
         self.cluster = Cluster(directory, 3, prefix, network)
@@ -61,13 +62,13 @@ class Ground:
             doom(member, FILES)
 
     def found(self) -> None:
-        """The two members."""
+        """Start the daemons and form the two-member cluster."""
         first = self.cluster.start()[1]
         first.found(storage_pools=[POOL], networks=[BRIDGE])
         self.cluster.join(self.cluster[2])
 
     def record(self) -> list[Death]:
-        """Every death, a join and a removal in turn; who comes or goes first, then the member that is asked."""
+        """Return all crash points, alternating join and removal, the guest's before the contacted member's."""
         found: dict[str, list[Death]] = {}
         for what in (JOIN, REMOVAL):
             host = self.host()
@@ -78,17 +79,17 @@ class Ground:
         return [death for death in chain(*zip_longest(*found.values())) if death is not None]
 
     def host(self) -> Daemon:
-        """The member that is asked: the leader, unless that is the guest."""
+        """Return the member to send requests to: the leader, unless that is the guest."""
         leader = self.cluster.leader()
         return leader if leader is not self.guest else self.members[0]
 
     def die(self, death: Death) -> bool:
-        """Whether the daemon died; afterwards the command has been given again, and all lists agree."""
+        """Exercise a crash point, repeat the command and check agreement. Return whether the daemon crashed."""
         host = self.host()
         if self.joined == (death.what == JOIN):
             self.act(REMOVAL if self.joined else JOIN, host)
         if death.what == JOIN:
-            self.guest.put("/1.0", {"config": {}})  # as one that joins for the first time, and gets its address by that
+            self.guest.put("/1.0", {"config": {}})  # As on a first join, which sets the address.
         victim = self.guest if death.who == "guest" else host
         order(victim, death.line)
         command = threading.Thread(target=self._attempt, args=(death.what, host))
@@ -100,7 +101,7 @@ class Ground:
         return died
 
     def act(self, what: str, host: Daemon) -> None:
-        """The guest joins, or is removed, and what must hold then comes to hold."""
+        """Join or remove the guest and wait for the invariants to hold."""
         if what == JOIN:
             self.guest.put("/1.0/cluster", self.cluster.join_request(self.guest, host))
         else:
@@ -108,12 +109,12 @@ class Ground:
         self._check(what)
 
     def _attempt(self, what: str, host: Daemon) -> None:
-        """It may well fail: somebody dies meanwhile."""
+        """Run the operation and ignore the failures that the crash may cause."""
         with suppress(AssertionError, ApiError, OSError, ValueError):
             self.act(what, host)
 
     def _repeat(self, what: str, host: Daemon) -> None:
-        """The same as a person types it. What had been done already is no failure."""
+        """Repeat the operation through the CLI. Finding it already done is not a failure."""
         if what == JOIN:
             self.cluster.join(self.guest, host)
         else:
@@ -138,8 +139,10 @@ class Ground:
         assert f"/1.0/networks/{BRIDGE['name']}" not in self.guest.get("/1.0/networks")
 
     def _check_agreement(self, members: Sequence[Daemon]) -> None:
-        """Everybody knows these members, reaches each, takes it for a member, and has an odd number of voters and the
-        same documents; nothing in these is of a member that is none."""
+        """Assert that the members know, reach and trust each other, and have identical databases.
+
+        The number of voters must be odd, and no pool or network may have state for a non-member.
+        """
         names = {member.name for member in members}
         for member in members:
             within(unhurried(15), f"{member.name} knows {names}", lambda member=member: _is_settled(member, names))
@@ -153,8 +156,7 @@ class Ground:
 
 
 def _is_settled(member: Daemon, names: set[str]) -> bool:
-    """Whether what a member lists, whom it trusts, and to whom its Raft sends are these members, of which as many vote
-    as should."""
+    """Assert that the member list, trust list and Raft configuration equal `names`, with the right voter count."""
     status = member.get("/internal/cluster/status")
     listed = {one["server_name"] for one in member.get("/1.0/cluster/members?recursion=1")}
     trusted = {one["name"] for one in status["members"] if one["phase"] == "member"}
@@ -170,13 +172,13 @@ def _are_alike(members: Sequence[Daemon]) -> bool:
 
 
 def _talks(member: Daemon, other: Daemon) -> bool:
-    """Whether a member reaches another one over TLS, and is taken for a member there."""
+    """Return whether `member` can forward an authenticated request to `other`."""
     shown = member.get(f"/1.0?target={other.name}")
     return bool(shown["environment"]["server_name"] == other.name)
 
 
 def _is_stranger(guest: Daemon, member: Daemon) -> bool:
-    """Whether a member takes the key of the guest for nobody's."""
+    """Return whether `member` treats the guest's certificate as untrusted."""
     assert guest.host is not None
     pair = ("--cert", str(guest.directory / "server.crt"), "--key", str(guest.directory / "server.key"))
     shown = run(*guest.host.enter, "curl", "--silent", "--insecure", *pair, f"https://{member.address}/1.0")
@@ -185,7 +187,7 @@ def _is_stranger(guest: Daemon, member: Daemon) -> bool:
 
 @contextmanager
 def founded() -> Iterator[Ground]:
-    """Two members and a guest."""
+    """Provide a fixture with two members and a guest."""
     with place() as directory:
         ground = Ground(directory, f"le{os.getpid():x}", "10.103.0")
         try:

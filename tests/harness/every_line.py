@@ -1,7 +1,4 @@
-"""`scripts/every-line`: work of daemons in which one dies before each line that they run through, once each.
-
-Owns the command; what is asked and what must hold afterwards are the parts': `every_join.py`, `every_container.py`,
-`every_move.py`."""
+"""Kill a daemon before each source line that an operation executes, and check that it recovers."""
 
 import argparse
 import sys
@@ -15,7 +12,7 @@ from tests.harness.ground import POOLS, Ground
 
 
 def main() -> int:
-    """0 when all held after every death."""
+    """Run the command line and return 0 if the invariants held after every crash."""
     parser = argparse.ArgumentParser(prog="scripts/every-line", description=__doc__)
     parser.add_argument("part", nargs="?", choices=("joins", "containers", "moves"), default="joins")
     parser.add_argument("--operation", action="append", choices=list(every_container.WORKS), help="of containers")

@@ -1,7 +1,7 @@
-"""Moves of a container between two members, for `scripts/every-line`: whoever dies, one of them has all of it
-afterwards, and the other one nothing.
+"""Crash-point sweep of a container move between two members.
 
-Owns the moves and that judgement; how one dies is `deaths.py`'s."""
+Whichever member crashes, one must end up with the complete container and the other with no trace of it.
+"""
 
 import os
 import subprocess
@@ -29,7 +29,7 @@ SOURCE, TARGET = "source", "target"
 
 
 class Ground:
-    """Two members, and the stopped container `c1` with a snapshot on one of them."""
+    """Two members, one of which has the stopped container `c1` and its snapshot."""
 
     def __init__(self, directory: Path, prefix: str, driver: str) -> None:
         self.directory = directory
@@ -37,10 +37,10 @@ class Ground:
         self._driver = driver
         self._keepers: list[subprocess.Popen[bytes]] = []
         self._scenes: dict[tuple[str, bool], Scene] = {}
-        """What a member has when the container is there, or is not."""
+        """Expected state by member name and by whether that member has the container."""
 
     def found(self) -> None:
-        """The members and the container, which has been on both."""
+        """Form the cluster and move the container back and forth to record the expected states."""
         self.cluster.switch.down()
         for member, host in zip(self.cluster.members, self.cluster.switch.up(2), strict=True):
             doom(member, FILES, TIMES)
@@ -63,21 +63,21 @@ class Ground:
                 self._scenes[member.name, member is self._holder()] = self._look(member)
 
     def close(self) -> None:
-        """Ends all that there is."""
+        """Stop the cluster and the processes that hold its namespaces."""
         self.cluster.stop()
         for keeper in self._keepers:
             keeper.kill()
             keeper.wait()
 
     def record(self) -> list[Death]:
-        """The deaths of both members in a move."""
+        """Return the crash points of both members during a move."""
         source, target = self._holder(), self._other()
         with recorded(source) as sent, recorded(target) as received:
             self._move()
         return [Death("move", who, line) for who, lines in ((SOURCE, sent), (TARGET, received)) for line in lines]
 
     def die(self, death: Death) -> bool:
-        """Whether the member died. Afterwards the container is whole on one of them, and moves."""
+        """Exercise a crash point, check that the container is intact and movable, and return whether it was reached."""
         source = self._holder()
         victim = source if death.who == SOURCE else self._other()
         order(victim, death.line)
@@ -93,7 +93,7 @@ class Ground:
         return died
 
     def _attempt(self) -> None:
-        """It may well fail: somebody dies meanwhile."""
+        """Move the container and ignore the failures that the crash may cause."""
         with suppress(ApiError, OSError, ValueError, AssertionError):
             self._move()
 
@@ -117,7 +117,7 @@ class Ground:
         return True
 
     def _check(self) -> None:
-        """The container comes to start where its document says, and nothing of it is elsewhere."""
+        """Assert that the container starts on its recorded member and left nothing on the other."""
         within(unhurried(20), "it starts", self._use)
         for member in self.cluster.members:
             within(unhurried(20), f"{member.name} has what it should", lambda member=member: self._is_right(member))
@@ -133,7 +133,7 @@ class Ground:
 
 @contextmanager
 def founded(driver: str = "dir") -> Iterator[Ground]:
-    """Two members with pools of a driver."""
+    """Provide a fixture with two members and a pool of `driver`."""
     with place() as directory:
         ground = Ground(directory, f"lv{os.getpid():x}", driver)
         try:

@@ -1,6 +1,4 @@
-"""The operations on volumes and pools that `scripts/every-line` tries, beside those on containers.
-
-Owns the operations; what must hold when the daemon dies in one is `ground.py`'s."""
+"""Volume and pool operations for the crash-point sweep."""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -18,7 +16,7 @@ def _make(ground: Ground, name: str = "v", **fields: Any) -> None:
 
 
 def _fill(ground: Ground) -> None:
-    """A volume with a file, and a snapshot without it."""
+    """Create a volume with a file, and a snapshot taken before the file existed."""
     _make(ground)
     _snapshot(ground, "empty")
     _touch(ground)
@@ -34,7 +32,7 @@ def _snapshot(ground: Ground, name: str = "new") -> None:
 
 
 def _refreshing() -> Work:
-    """`w` gets the file and the snapshot of `v`, and loses a snapshot of its own."""
+    """Return a scenario in which `w` is refreshed from `v` and loses a snapshot of its own."""
 
     def make_old(ground: Ground) -> None:
         _make(ground, "w")
@@ -87,7 +85,7 @@ def _between_pools() -> Work:
 
 
 def _change(ground: Ground, size: str) -> None:
-    """A volume's description, and its size where it has one."""
+    """Update the volume's description and, where supported, its size."""
     config = {} if ground.driver == "dir" else {"size": size}
     ground.server.put(f"{_VOLUMES}/custom/v", {"description": size, "config": config})
 
@@ -97,7 +95,7 @@ def _delete_pool(ground: Ground) -> None:
 
 
 def _forget_image(ground: Ground) -> None:
-    """Removes the volume that containers are cloned of, where there is one."""
+    """Delete the cached image volume, if there is one."""
     for url in ground.server.get(f"{_VOLUMES}/image"):
         ground.server.delete(url)
 
@@ -109,7 +107,7 @@ def _delete_with_image(ground: Ground) -> None:
 
 
 def _unpack(ground: Ground) -> None:
-    """Leaves the volume that containers are cloned of, where there is one."""
+    """Create the cached image volume, if the driver uses one."""
     ground.create(ground.name)
     ground.delete()
 
@@ -130,4 +128,4 @@ VOLUMES: Mapping[str, Work] = {
     "pool create": Work(lambda g: g.make_pool("second"), _delete_pool),
     "pool delete": Work(_delete_pool, lambda g: g.make_pool("second"), lambda g: g.make_pool("second"), _delete_pool),
 }
-"""The operations by name."""
+"""Scenarios by name."""

@@ -1,7 +1,7 @@
-"""Faults of a real cluster in namespaces, each with its end: processes, links, disks, files and members.
+"""Process, disk, network and membership faults for a real cluster in network namespaces.
 
-Owns how a fault is made and mended; refuses to choose (`chaos.py` does). What needs the kernel's netem (delays) is left
-out where there is none: a slow link is one of little bandwidth."""
+netem may be unavailable, so a slow link has low bandwidth rather than added latency.
+"""
 
 import signal
 import time
@@ -16,12 +16,12 @@ from tests.harness.power import Disk
 
 WHOLE_LIMIT = 15.0
 CLOCKS = (-400 * 86_400, -86_400, -3_600, -20, 20, 3_600, 86_400, 400 * 86_400)
-"""Seconds by which a wall clock may be off. The certificates of these clusters begin five minutes before now."""
+"""Wall clock offsets in seconds. The cluster's certificates are valid from five minutes before now."""
 _tables = count(1)
 
 
 class Faults:
-    """Each method makes a fault and returns what ends it; `chance` is the run's, anew for each round."""
+    """Fault injectors. Each returns a function that ends the fault. `chance` is reseeded for each round."""
 
     def __init__(self, cluster: Cluster, disks: dict[str, Disk], interposed: dict[str, Interposed]) -> None:
         self._members = cluster.members
@@ -31,7 +31,7 @@ class Faults:
         self.chance = Random()
 
     def all(self) -> list[Callable[[], Callable[[], None] | None]]:
-        """Every kind once; None when one is not possible now."""
+        """Return all injectors. An injector returns None if its fault is not currently possible."""
         return [
             self.kill,
             self.kill_several,
@@ -72,7 +72,7 @@ class Faults:
         return lambda: _start(members)
 
     def restart(self) -> Callable[[], None]:
-        """As an upgrade does it."""
+        """Restart a member gracefully, as an upgrade does."""
         [member] = self._some()
         member.end()
         return lambda: _start([member])
@@ -83,7 +83,7 @@ class Faults:
         return lambda: member.signal(signal.SIGCONT)
 
     def shift_clock(self) -> Callable[[], None]:
-        """Of some, each by another while: what they write bears the time, what they decide does not."""
+        """Skew the wall clocks of some members. This may affect timestamps but must not affect decisions."""
         shifted = [self._interposed[member.name] for member in self._some(self.chance.randint(1, len(self._members)))]
         for clock in shifted:
             clock.set_clock(self.chance.choice(CLOCKS))
@@ -111,7 +111,7 @@ class Faults:
         return lambda: _start(members)
 
     def kill_then_cut_power(self) -> Callable[[], None]:
-        """What a process wrote outlives it in the page cache, and is read again; the power fails a little later."""
+        """Kill and restart members, which then read unsynced data from the page cache, and cut their power later."""
         members = self._some(self.chance.randint(1, len(self._members)))
         self._kill(members)()
         return lambda: self._cut_power(members)()
@@ -122,7 +122,7 @@ class Faults:
         return disk.free
 
     def fail_syncs(self) -> Callable[[], None]:
-        """Of one or more members; at the end their power is cut, so that what was not synced is gone."""
+        """Make fsync fail on some members. The fault ends with a power cut, which drops the unsynced data."""
         failing = self._some(self.chance.randint(1, len(self._members)))
         for member in failing:
             self._interposed[member.name].fail_syncs()
@@ -136,7 +136,7 @@ class Faults:
         return end
 
     def damage(self) -> Callable[[], None] | None:
-        """Of one member while all are whole: what a majority has lost, nobody can bring back."""
+        """Corrupt one member's Raft files, but only while all are healthy: a majority's loss is unrecoverable."""
         try:
             within(WHOLE_LIMIT, "all vote", self._is_whole)
         except AssertionError:
@@ -158,13 +158,13 @@ class Faults:
         return lambda: self._switch.heal(number)
 
     def cut_one_way(self) -> Callable[[], None]:
-        """One does not hear another, which hears it."""
+        """Drop the packets from one member to another, in one direction only."""
         deaf, other = self._some(2)
         assert other.host is not None
         return _filtered(deaf, f"ip saddr {other.host.address} drop")
 
     def split(self) -> Callable[[], None]:
-        """Two sides that do not hear each other; inside, all is well."""
+        """Partition the cluster into two groups."""
         members = self._some(len(self._members))
         border = self.chance.randint(1, len(members) - 1)
         sides = members[:border], members[border:]
@@ -184,19 +184,19 @@ class Faults:
         return _filtered(self._some()[0], f"numgen random mod 100 < {self.chance.randint(5, 40)} drop")
 
     def slow_link(self) -> Callable[[], None]:
-        """Both ways: what it hears comes late, and what it says."""
+        """Limit a member's bandwidth in both directions."""
         number = self.chance.randint(1, len(self._members))
         self._switch.narrow(number, self.chance.choice([16, 64, 256]))
         return lambda: self._switch.widen(number)
 
 
 def _addresses(members: list[Daemon]) -> str:
-    """As a set of nftables."""
+    """Return the members' addresses as an nftables set."""
     return "{ " + ", ".join(member.host.address for member in members if member.host) + " }"
 
 
 def _filtered(member: Daemon, rule: str) -> Callable[[], None]:
-    """A rule for what comes in at a member."""
+    """Add an nftables input rule on a member and return a function that removes it."""
     assert member.host is not None
     inside, table = member.host.enter, f"inet chaos{next(_tables)}"
     run(*inside, "nft", f"add table {table}; add chain {table} in {{ type filter hook input priority 0; }}")
@@ -205,7 +205,7 @@ def _filtered(member: Daemon, rule: str) -> Callable[[], None]:
 
 
 def _run_quietly(*argv: str) -> None:
-    """Two faults of a kind on one member end with the first."""
+    """Run a cleanup command and ignore failure: ending another fault may already have done the same."""
     run(*argv, check=False)
 
 
@@ -216,7 +216,7 @@ def _start(members: list[Daemon]) -> None:
 
 
 class Guest:
-    """A server that joins while the others suffer, and is taken out again."""
+    """A server that repeatedly joins and leaves the cluster during faults."""
 
     def __init__(self, cluster: Cluster, guest: Daemon) -> None:
         self._cluster = cluster
@@ -224,7 +224,7 @@ class Guest:
         self.joined = False
 
     def turn(self, through: Daemon) -> None:
-        """Joins, or leaves; what a fault prevents is tried at the next turn."""
+        """Join or leave the cluster. If a fault prevents it, the next call retries."""
         try:
             if self.joined:
                 through.delete(f"/1.0/cluster/members/{self.guest.name}")

@@ -1,4 +1,4 @@
-"""`python -m tests.harness.gated daemon`: a daemon whose long operations wait at a gate that the test controls.
+"""Run a daemon whose long operations wait at a gate that the test controls.
 
 A held command is a real child process that waits for a file lock, so the daemon treats it like a slow tar or cp.
 """
@@ -68,8 +68,8 @@ def _gated_snapshot(source: Path, target: Path) -> bool:
 
 
 if __name__ == "__main__":
-    command.running = _gated_running  # type: ignore[assignment]  # It passes all options on.
+    command.running = _gated_running  # type: ignore[assignment]  # The wrapper forwards all options.
     nesting.snapshot = _gated_snapshot
-    # These waits always run out while the gate is closed.
+    # These waits always time out while the gate is closed.
     lifecycle._LOCK_PATIENCE = operations._ROLLBACK_WAIT = 0.05
     main()

@@ -1,8 +1,7 @@
-"""A server on which operations on containers are tried while its daemon dies: documents and host come to be as they
-were before, or as the whole operation leaves them.
+"""Crash fixture that checks that operations are atomic.
 
-Owns that judgement; the operations are `every_container.py`'s, what is compared is `scene.py`'s, how a daemon dies is
-`deaths.py`'s."""
+After a daemon crash, the database and the host must converge to their state before or after the operation.
+"""
 
 import subprocess
 import threading
@@ -54,13 +53,15 @@ FILES = (
     "drivers/storage/disks.py",
     "drivers/storage/tree.py",
 )  # fmt: skip
-"""What touches the host or the log. Before any line of the rules, which read a snapshot alone, a death is the same as
-before the transaction that they end in."""
+"""The source files that change the host or the Raft log.
+
+Transaction functions only read a snapshot, so a crash inside one is equivalent to a crash before its commit.
+"""
 _REST = 0.6
 TIMES = 3
-"""Each line counts this often in an operation: the first volume, the second, and what follows."""
+"""Hits of each line that count as crash points: the first volume, the second, and what follows."""
 POOLS: Mapping[str, Mapping[str, str]] = {"dir": {}, "btrfs": {"size": "1GiB"}}
-"""The drivers that a server's pools can have, with the configuration of each pool: btrfs makes a file for itself."""
+"""Pool configuration by supported driver. btrfs pools are loop-backed."""
 BRIDGE = {"name": "lxdbr0", "config": {"ipv4.address": "10.95.0.1/24", "ipv6.address": "none"}}
 PROFILE = {
     "devices": {
@@ -73,18 +74,18 @@ TARBALL = {"Content-Type": "application/octet-stream"}
 
 @dataclass(frozen=True)
 class Home(Host):
-    """A host whose mounts outlive its daemon, as a machine's do: those of the process `keeper`."""
+    """A host whose mounts outlive its daemon, as on a real machine. The process `keeper` holds them."""
 
     keeper: int
 
     @property
     def inhabit(self) -> list[str]:
-        """What to put before a daemon."""
+        """The command prefix that enters the host's namespaces."""
         return ["nsenter", "-t", str(self.keeper), "--mount", "--net", "--"]
 
 
 def keep(server: Daemon, host: Host) -> subprocess.Popen[bytes]:
-    """Gives a server such a host; returns the keeper, which somebody has to end."""
+    """Give a server a persistent mount namespace. Return the process that holds it, which the caller must kill."""
     keeper = subprocess.Popen([*host.inhabit, "sleep", "infinity"])
     within(10, "a keeper of mounts", lambda: Path(f"/proc/{keeper.pid}/comm").read_text() == "sleep\n")
     server.host = Home(host.namespace, host.address, keeper.pid)
@@ -92,8 +93,7 @@ def keep(server: Daemon, host: Host) -> subprocess.Popen[bytes]:
 
 
 class Ground:
-    """A server with a container `witness`, isolated, that runs all the time; `name` is that of the one that operations
-    are about."""
+    """A server whose operations act on the container `name`, while the isolated container `witness` keeps running."""
 
     def __init__(self, directory: Path, prefix: str, works: Mapping[str, "Work"], driver: str = "dir") -> None:
         self.directory = directory
@@ -109,10 +109,10 @@ class Ground:
         self._before = self._between = self._after = Scene()
         self._keeper: subprocess.Popen[bytes] | None = None
 
-    # The server.
+    # Server lifecycle
 
     def found(self) -> None:
-        """The server, its image and the witness."""
+        """Start the server, import the image and start the witness container."""
         temporary = self.directory / "tmp"
         temporary.mkdir()
         self.share.mkdir()
@@ -129,110 +129,110 @@ class Ground:
         self.change(self.witness, "start")
 
     def boot(self) -> None:
-        """Starts the daemon on a host without mounts and links of its own."""
+        """Start the daemon in fresh mount and network namespaces."""
         self.cluster.switch.down()
         [host] = self.cluster.switch.up(1)
         self._keeper = keep(self.server, host)
         self.server.start().wait_ready()
 
     def halt(self) -> None:
-        """Ends what holds the host's mounts and links."""
+        """Kill the process that holds the host's namespaces."""
         if self._keeper is not None:
             self._keeper.kill()
             self._keeper.wait()
 
     @property
     def keeper(self) -> int:
-        """A process in the server's namespaces."""
+        """The PID of a process in the server's namespaces."""
         assert self._keeper is not None
         return self._keeper.pid
 
     def close(self) -> None:
-        """Ends all that there is."""
+        """Stop the server and release its namespaces."""
         self.cluster.stop()
         self.halt()
 
-    # What operations are made of.
+    # Building blocks of operations
 
     def make_pool(self, name: str) -> None:
-        """A pool of the driver that all of them have here."""
+        """Create a pool with the fixture's driver."""
         self.server.post("/1.0/storage-pools", {"name": name, "driver": self.driver, "config": POOLS[self.driver]})
 
     def create(self, name: str, **fields: Any) -> None:
-        """An isolated container, of the image unless its source is given."""
+        """Create a container with an isolated ID map, by default from the image."""
         config = {"security.idmap.isolated": "true"}
         source = {"type": "image", "alias": "bb"}
         self.server.post("/1.0/containers", {"name": name, "source": source, "config": config} | fields)
 
     def copy(self, source: str) -> None:
-        """Makes the container a copy."""
+        """Create the container as a copy of `source`."""
         self.create(self.name, source={"type": "copy", "source": source})
 
     def delete(self, name: str = "") -> None:
-        """Deletes a container, or with a slash a snapshot or backup: `NAME/snapshots/SNAP`."""
+        """Delete a container, or a snapshot or backup given as `NAME/snapshots/SNAP` or `NAME/backups/BACKUP`."""
         self.server.delete(f"/1.0/containers/{name or self.name}")
 
     def change(self, name: str, action: str, **fields: Any) -> None:
-        """A transition."""
+        """Change a container's power state."""
         self.server.put(f"/1.0/containers/{name}/state", {"action": action} | fields)
 
     def stop(self) -> None:
-        """At once."""
+        """Force-stop the container."""
         self.change(self.name, "stop", force=True)
 
     def start(self) -> None:
-        """Starts the container."""
+        """Start the container."""
         self.change(self.name, "start")
 
     def add(self, kind: str, name: str, container: str = "") -> None:
-        """Makes a snapshot (`kind` "snapshots") or a backup."""
+        """Create a snapshot or backup. `kind` is "snapshots" or "backups"."""
         self.server.post(f"/1.0/containers/{container or self.name}/{kind}", {"name": name})
 
     def rename(self, old: str, new: str) -> None:
-        """Renames a container, snapshot or backup."""
+        """Rename a container, snapshot or backup."""
         self.server.post(f"/1.0/containers/{old}", {"name": new})
 
     def mark(self, text: str) -> None:
-        """Writes into a file of the container, and into its configuration."""
+        """Write `text` to a file in the container and to its configuration."""
         self.server.ask("POST", f"/1.0/containers/{self.name}/files?path=/root/mark", text.encode())
         self.server.patch(f"/1.0/containers/{self.name}", {"config": {"user.mark": text}})
 
     def resize(self, size: str) -> None:
-        """Limits the root disk, where the driver can."""
+        """Set the size of the root disk, which takes effect if the driver supports quotas."""
         disk = {"type": "disk", "path": "/", "pool": "default", "size": size}
         self.server.patch(f"/1.0/containers/{self.name}", {"devices": {"root": disk}})
 
     def move(self, pool: str) -> None:
-        """Moves the container to another pool."""
+        """Move the container to another pool."""
         self.server.post(f"/1.0/containers/{self.name}", {"migration": True, "pool": pool})
 
     def restore(self) -> None:
-        """Restores the snapshot `one`."""
+        """Restore the snapshot "one"."""
         self.server.put(f"/1.0/containers/{self.name}", {"restore": "one"})
 
     def publish(self, kind: str, source: str) -> None:
-        """Makes an image of a container or snapshot."""
+        """Publish a container or snapshot as an image."""
         source_ = {"type": kind, "name": source}
         self.server.post("/1.0/images", {"source": source_, "compression_algorithm": "none", "properties": {"a": "b"}})
 
     def withdraw(self) -> None:
-        """Deletes the image that was published."""
+        """Delete the published image."""
         [found] = [one for one in self.server.get("/1.0/images?recursion=1") if one["properties"] == {"a": "b"}]
         self.server.delete(f"/1.0/images/{found['fingerprint']}")
 
     def export(self) -> None:
-        """Keeps a backup of the container, which is gone then."""
+        """Export a backup into `tarball` and delete the container."""
         self.add("backups", "kept")
         path = f"/1.0/containers/{self.name}/backups/kept/export"
         self.tarball = self.server.request("GET", path)[2]
         self.delete()
 
     def load(self) -> None:
-        """Imports the backup that was kept."""
+        """Import the exported backup."""
         self.server.ask("POST", "/1.0/containers", self.tarball, TARBALL)
 
     def plug(self, plugged: bool) -> None:
-        """Gives the container that runs a nic, a disk and limits, or takes them."""
+        """Add or remove a NIC, a disk and limits on the running container."""
         url = f"/1.0/containers/{self.name}"
         was = self.server.get(url)
         extra = {"limits.memory": "256MB", "limits.processes": "200"}
@@ -242,15 +242,15 @@ class Ground:
         self.server.put(url, was | {"config": config, "devices": {"eth1": nic, "share": disk} if plugged else {}})
 
     def make(self) -> None:
-        """The container, with a snapshot and a backup."""
+        """Create the container with a snapshot and a backup."""
         self.create(self.name)
         self.add("snapshots", "one")
         self.add("backups", "b")
 
-    # Deaths.
+    # Crashes
 
     def record(self) -> list[Death]:
-        """The deaths of each operation, one operation after the other."""
+        """Run each operation in turn and return its crash points."""
         found = []
         for name, work in self.works.items():
             self._begin(work)
@@ -262,8 +262,11 @@ class Ground:
         return found
 
     def die(self, death: Death) -> bool:
-        """Whether the daemon died. Afterwards all is as before or as after, the operation succeeds, and what it leaves
-        works."""
+        """Exercise a crash point and return whether the daemon crashed.
+
+        The state must converge to that before or after the operation, a retry must succeed, and the result must be
+        usable.
+        """
         work = self.works[death.what]
         self._begin(work)
         outcome: list[str] = []
@@ -287,7 +290,7 @@ class Ground:
         return take_death(self.server)
 
     def _attempt(self, work: "Work", outcome: list[str]) -> None:
-        """It may well fail: the daemon dies meanwhile."""
+        """Run the operation and record its outcome, which may be a failure caused by the crash."""
         try:
             work.act(self)
             outcome.append("done")
@@ -295,7 +298,7 @@ class Ground:
             outcome.append(f"{type(error).__name__}: {error}")
 
     def _begin(self, work: "Work") -> None:
-        """Goes over to an operation: done and taken back twice first, since the first time leaves traces (logs)."""
+        """Switch to a scenario and record its expected states. It runs twice because the first run leaves log files."""
         if self._work is work:
             return
         if self._work is not None:
@@ -319,7 +322,7 @@ class Ground:
         self._become("as before when it is taken back", self._before)
 
     def _use(self) -> None:
-        """What there is of the container runs a command."""
+        """Check that each container can run a command."""
         for url in self.server.get("/1.0/containers"):
             name = url.rpartition("/")[2]
             if self.server.get(f"/1.0/containers/{name}")["status"] == "Running":
@@ -337,7 +340,7 @@ class Ground:
         return look(self.server, self.keeper, self.prefix)
 
     def _rest(self) -> Scene:
-        """The scene once nothing has changed for a while: static leases are written a quarter of a second later."""
+        """Return the state once it is stable. Static leases are written with a delay of 0.25 s."""
         seen, since = Scene(), time.monotonic()
 
         def rests() -> bool:
@@ -350,12 +353,12 @@ class Ground:
         return seen
 
     def _become(self, what: str, *wanted: Scene) -> Scene:
-        """Waits until the scene is one of those, and returns it. AssertionError with what differs from the nearest."""
+        """Wait until the state is one of `wanted` and return it, or fail with the difference from the closest."""
         seen = Scene()
 
         def is_wanted() -> bool:
             nonlocal seen
-            with suppress(Damaged):  # The files of the store change while they are read.
+            with suppress(Damaged):  # The Raft files can change while they are read.
                 seen = self._look()
             return seen in wanted
 
@@ -377,9 +380,16 @@ def nothing(ground: Ground) -> None:
 
 @dataclass(frozen=True)
 class Work:
-    """An operation. `begin` makes what it needs, `act` is the operation itself, `undo` leads back to what was before,
-    `end` back to nothing. `starts`: what is there can be started. `stop` leads from what was before to what may be left
-    in between, which is whole as well; `undo` leads back from there too."""
+    """An operation for the crash-point sweep.
+
+    Attributes:
+        act: The operation.
+        undo: Returns to the initial state.
+        begin: Sets up the initial state.
+        end: Tears down the initial state.
+        starts: Whether the stopped containers can be started.
+        stop: Produces an acceptable intermediate state from the initial one. `undo` must also revert that state.
+    """
 
     act: Callable[[Ground], None]
     undo: Callable[[Ground], None] = nothing

@@ -1,6 +1,7 @@
-"""The limits that are in force for a container, in the files of its own control groups.
+"""Read a container's effective limits from its cgroup v1 or v2 files.
 
-Owns which files those are, of both versions; refuses to find them by name: other daemons may have a container of it."""
+Cgroups are found by PID, because other daemons may have a container with the same name.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -24,14 +25,14 @@ _FILES = {
 
 
 def groups_of(daemon: Daemon, name: str) -> Groups:
-    """The control groups of a container that runs."""
+    """Return the cgroups of a running container."""
     monitor = parent(daemon.get(f"/1.0/containers/{name}/state")["pid"])
     assert monitor is not None
     return Groups(detect(), monitor, PAYLOAD)
 
 
 def limits_of(daemon: Daemon, name: str) -> dict[str, str]:
-    """The files that this host has, with what is in them."""
+    """Return the content of each limit file that exists on this host."""
     groups = groups_of(daemon, name)
     found = {file: groups.read(controller, file) for controller, files in _FILES.items() for file in files}
     return {file: text for file, text in found.items() if text is not None}
@@ -39,8 +40,7 @@ def limits_of(daemon: Daemon, name: str) -> dict[str, str]:
 
 @contextmanager
 def forgetful(process: int) -> Iterator[Callable[[], None]]:
-    """What has the kernel forget the names that a process of the host has looked for during the block, as it does when
-    memory is short."""
+    """Yield a function that evicts the dentries cached by a host process during the block, as memory pressure does."""
     layout = detect()
     top = layout.hierarchies.get("memory") or layout.unified
     assert top is not None
@@ -49,14 +49,14 @@ def forgetful(process: int) -> Iterator[Callable[[], None]]:
     (own / "cgroup.procs").write_text(str(process))
 
     def forget() -> None:
-        with suppress(OSError):  # It has not found as much.
+        with suppress(OSError):  # Less memory than requested was reclaimed.
             if layout.version("memory") == 1:
                 (own / "memory.force_empty").write_text("0")
             else:
                 (own / "memory.reclaim").write_text("1G")
 
     def leave() -> bool:
-        """With all that it has started."""
+        """Move the process and its descendants out of the cgroup, then remove it."""
         for one in (own / "cgroup.procs").read_text().split():
             with suppress(ProcessLookupError):
                 (top / "cgroup.procs").write_text(one)

@@ -1,6 +1,7 @@
-"""Asks a container's /dev/lxd/sock as a process inside would: through its own mounts and with the ids of its users.
+"""A client for a container's /dev/lxd/sock that runs with the UID of a container user.
 
-Owns the processes that do so (the busybox image has no client for unix sockets); refuses to know what is asked."""
+It runs as a host subprocess, because the busybox image has no Unix socket client.
+"""
 
 import json
 import os
@@ -24,17 +25,17 @@ class _Sock(HTTPConnection):
 
 
 def _connect(patience: int = 10) -> socket.socket:
-    """BlockingIOError when nobody takes the connection within `patience` seconds."""
+    """Connect to the socket. Raise BlockingIOError if the connection is not accepted within `patience` seconds."""
     own = socket.socket(socket.AF_UNIX)
     own.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", patience, 0))
-    # The container's /dev/lxd, opened beforehand, or an abstract socket of the host.
+    # The argument is a descriptor of the container's /dev/lxd, or an abstract socket name on the host.
     own.connect(f"/proc/self/fd/{sys.argv[3]}/sock" if sys.argv[3].isdigit() else f"\0{sys.argv[3]}")
     own.settimeout(10)
     return own
 
 
 def ask(pid: int, path: str, uid: int) -> tuple[int, bytes]:
-    """Status and body of what a process with the host's id `uid`, in the container of init `pid`, reads at a path."""
+    """GET `path` as the host UID `uid` in the container whose init is `pid`. Return the status and body."""
     with _child(pid, uid, "ask", path) as child:
         output, errors = child.communicate(timeout=20)
     assert child.returncode == 0, errors.decode()
@@ -43,7 +44,7 @@ def ask(pid: int, path: str, uid: int) -> tuple[int, bytes]:
 
 
 def send(pid: int, uid: int, data: bytes) -> bytes:
-    """The answer to bytes that may be no HTTP, up to the end of the connection."""
+    """Send raw bytes and return everything received until the connection closes."""
     with _child(pid, uid, "send", data.hex()) as child:
         output, errors = child.communicate(timeout=20)
     assert child.returncode == 0, errors.decode()
@@ -52,7 +53,7 @@ def send(pid: int, uid: int, data: bytes) -> bytes:
 
 @contextmanager
 def listen(pid: int, uid: int, query: str = "", *, websocket: bool = True) -> Iterator[Iterator[dict[str, Any]]]:
-    """The events that a process in the container gets; it listens when the block begins."""
+    """Yield an iterator of devlxd events. The subscription is active when the block starts."""
     with _child(pid, uid, "listen" if websocket else "stream", f"/1.0/events{query}") as child:
         assert child.stdout is not None
         try:
@@ -64,7 +65,7 @@ def listen(pid: int, uid: int, query: str = "", *, websocket: bool = True) -> It
 
 @contextmanager
 def hold(pid: int, uid: int, count: int) -> Iterator[None]:
-    """As many connections that ask nothing, as long as the block runs; fewer when no more are taken."""
+    """Keep `count` idle connections open during the block, or as many as are accepted."""
     with _child(pid, uid, "hold", str(count)) as child:
         assert child.stdout is not None
         try:
@@ -76,15 +77,17 @@ def hold(pid: int, uid: int, count: int) -> Iterator[None]:
 
 @contextmanager
 def give(receiver: int, pid: int, uid: int, seconds: int, *, urgently: bool = False) -> Iterator[None]:
-    """Has sent an open TCP connection that takes so many seconds to close, as long as the block runs. `receiver`: the
-    process of the host that gets it, and stands still meanwhile: whoever closes it last has to wait."""
+    """Pass the server a TCP socket whose close() blocks for `seconds` because of SO_LINGER.
+
+    The host process `receiver` is stopped until the sender has closed its copy, so that it gets the last reference.
+    """
     with _stopped(receiver) as go_on, _child(pid, uid, "give", f"{seconds} {int(urgently)}") as child:
         yield from _given(child, go_on)
 
 
 @contextmanager
 def give_as_stranger(receiver: int, enter: list[str], name: str, seconds: int) -> Iterator[None]:
-    """As `give`, by an account of the host without rights, to an abstract socket. `enter` leads to its network."""
+    """Like `give`, but as an unprivileged host user, to an abstract socket in the namespace that `enter` enters."""
     stranger = ["env", "RUN_AS=12345", sys.executable, __file__]
     command = [*enter, *stranger, "give", f"{seconds} 0", name]
     with (
@@ -96,7 +99,7 @@ def give_as_stranger(receiver: int, enter: list[str], name: str, seconds: int) -
 
 @contextmanager
 def _stopped(process: int) -> Iterator[Callable[[], None]]:
-    """A process that stands still until it is told to go on."""
+    """Stop a process with SIGSTOP and yield a function that resumes it."""
     os.kill(process, signal.SIGSTOP)
     try:
         yield lambda: os.kill(process, signal.SIGCONT)
@@ -116,7 +119,7 @@ def _given(child: subprocess.Popen[bytes], go_on: Callable[[], None]) -> Iterato
 
 
 def _child(pid: int, uid: int, what: str, path: str) -> subprocess.Popen[bytes]:
-    """Permissions are those of `uid`; the tree is reached through the container's root."""
+    """Run a client command as `uid`, with /dev/lxd opened through the container's root."""
     folder = os.open(f"/proc/{pid}/root/dev/lxd", os.O_PATH | os.O_DIRECTORY)
     try:
         return subprocess.Popen(
@@ -180,7 +183,7 @@ def _hold(count: str) -> None:
 
 
 def _give(words: str) -> None:
-    """It waits until its other end has taken all that it was told, which never happens."""
+    """Pass a socket that lingers on close because its peer never reads the queued data."""
     seconds, urgently = map(int, words.split())
     with socket.create_server(("127.0.0.1", 0)) as listening:
         given = socket.create_connection(listening.getsockname())

@@ -1,6 +1,7 @@
-"""Members of the simulated cluster whose store is lost: they fetch their state from the others, as a daemon does.
+"""Simulate the loss of a member's Raft store and its resync from the other members.
 
-Owns the steps (ask for the demotion, begin anew, catch up, say so) and the damage itself; refuses to know when."""
+As in the daemon, the member is demoted, creates an empty store, catches up and announces itself.
+"""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -20,36 +21,36 @@ AGAIN = 0.5
 
 
 def flip(world: "World", number: int) -> None:
-    """One bit of a stopped member's journal or newest snapshot is wrong from now on."""
+    """Flip one bit in a stopped member's write-ahead log or newest snapshot."""
     disk = world.members[number].disk
     names = sorted(name for name in disk.names() if name.startswith("journal-") and not name.endswith(".new"))
     newest = max((name for name in disk.names() if name.startswith("snapshot-")), default=None)
     name = world.chance.choice([*names, newest] if newest else names)
-    whole = max(end for end, _ in payloads(disk.read(name)))  # what is torn anyway need not be found
+    whole = max(end for end, _ in payloads(disk.read(name)))  # Damage in a torn tail need not be detected.
     disk.flip(name, whole)
 
 
 def lose(world: "World", number: int) -> None:
-    """The directory of a stopped member is gone."""
+    """Replace a stopped member's disk with an empty one."""
     world.members[number].disk = MemoryDisk(world.chance, world.off)
 
 
 class Healing:
-    """One member's way back, for as long as its store is none that it may start on."""
+    """The resync of one member, which lasts until it has a store that it can start from."""
 
     def __init__(self, member: "Member") -> None:
         self._member = member
         self._world = member.world
         self._identity = Identity(self._world.cluster, 1, member.number)
-        self.index = 0  # of the demotion; 0 = not yet committed
+        self.index = 0  # Index of the demotion; 0 until it is committed.
 
     def begin(self) -> None:
-        """Ask the others, again and again, while the member is on."""
+        """Request the demotion, retrying while the member is powered on."""
         life = self._member.life
         self._repeat(life, self._demote)
 
     def _repeat(self, life: int, step: Callable[[], bool]) -> None:
-        """Every now and then, until the step says that it is done or the power fails."""
+        """Repeat a step until it returns True or the member stops."""
         if life == self._member.life and not step():
             self._world.after(AGAIN, lambda: self._repeat(life, step))
 
@@ -64,9 +65,9 @@ class Healing:
         known = state.get(membership.TABLE, "", str(self._member.number))
         found = membership.members_in(state).get(self._member.number)
         if found is None:
-            return False  # the helper has just begun itself
+            return False  # The helper's own store is still empty.
         if found.phase == "removed":
-            return True  # nobody waits for it
+            return True  # A removed member does not resync.
         phase = found.phase
         put = member_put(self._member.number, voter=False, phase="learner" if phase == "member" else phase)
         expects = (Expect(membership.TABLE, "", str(self._member.number), known.revision if known else 0),)
@@ -109,14 +110,14 @@ class Healing:
             journal = member.running.journal
             if not read.done or journal.durable < max(index, member.running.state.index):
                 return False
-            member.healing = None  # from here on a restart finds this store
+            member.healing = None  # From now on a restart uses this store.
             self._repeat(member.life, self._join)
             return True
 
         self._repeat(member.life, caught_up)
 
     def _join(self) -> bool:
-        """It says that it is a member again; the leader's task gives it its vote."""
+        """Set the member's phase back to "member". The leader then promotes it to voter."""
         driver = self._member.running
         known = membership.members_in(driver.state).get(self._member.number)
         if known is None or known.phase != "learner":
@@ -127,6 +128,6 @@ class Healing:
 
 
 def resume(member: "Member") -> None:
-    """A member that was stopped between its new store and its word about it gives that word now."""
+    """Finish a resync that was interrupted after catching up but before the announcement."""
     healing = Healing(member)
     healing._repeat(member.life, healing._join)

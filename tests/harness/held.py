@@ -1,7 +1,8 @@
-"""`python -m tests.harness.held daemon`: the daemon, in which work stands still after a tool that a test names.
+"""Run a daemon in which an operation hangs after a number of steps chosen by the test.
 
-So one death finds many operations, each at another step. Owns what a step is: a tool of the host that has changed
-something. What is asked, and what must hold afterwards, is `outage.py`'s."""
+A step is an external command that changes the host. One crash can thus interrupt many operations, each at a different
+step.
+"""
 
 import os
 import re
@@ -33,13 +34,13 @@ async def _run_jailed(*words: str, **options: Any) -> None:
 async def _step(tool: str) -> None:
     if not _READS.match(tool) and _is_last():
         os.write(2, f"held after {tool}\n".encode())
-        datasets._removing.clear()  # The work may have the one lock of its pool, which the next needs.
+        datasets._removing.clear()  # The paused task may hold its pool's lock, which the next operation needs.
         with trio.CancelScope(shield=True):
             await trio.Event().wait()
 
 
 def _is_last() -> bool:
-    """Counts down the steps in the file DIRECTORY.steps, which goes with the last one."""
+    """Decrement the counter in DIRECTORY.steps. At zero, delete the file and return True."""
     file = Path(f"{os.environ['LXD_DIR']}.steps")
     if not file.exists():
         return False
@@ -51,6 +52,6 @@ def _is_last() -> bool:
 
 
 if __name__ == "__main__":
-    trio.run_process = _run  # type: ignore[assignment]  # It has overloads.
+    trio.run_process = _run  # type: ignore[assignment]  # The original is overloaded.
     jail.run = _run_jailed
     main()

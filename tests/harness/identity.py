@@ -1,6 +1,4 @@
-"""An identity server as Candid is one: it discharges macaroons for those who know a password.
-
-Owns its users and how they are asked, by a form or by a page in a browser; the macaroons are the library's."""
+"""A fake Candid server that discharges macaroons after a password login by form or browser."""
 
 import json
 import threading
@@ -25,8 +23,15 @@ FIELDS = {
 
 
 class Identity(bakery.ThirdPartyCaveatChecker):
-    """`users`: passwords by name. `by_browser`: whether it shows a page instead of a form. `visited`: the pages that
-    browsers have asked for. `asked`: whether somebody wants its key, which it says after `patience` seconds."""
+    """The state of the fake Candid server.
+
+    Attributes:
+        users: Passwords by user name.
+        by_browser: Whether to offer a browser login instead of a form.
+        visited: The pages that browsers requested.
+        asked: Set when the public key is requested.
+        patience: Seconds to wait before returning the public key.
+    """
 
     def __init__(self, url: str, users: dict[str, str]) -> None:
         self.url = url
@@ -44,7 +49,7 @@ class Identity(bakery.ThirdPartyCaveatChecker):
         return str(self._key.public_key)
 
     def discharge(self, fields: dict[str, str]) -> tuple[int, Any]:
-        """What a client gets for a caveat, with or without the token of a login."""
+        """Discharge a caveat if the request has a login token, otherwise require an interactive login."""
         name = self._known.get(fields.get("token", ""))
         if name is None:
             methods: dict[str, Any] = {"form": {"url": "/form"}}
@@ -60,28 +65,28 @@ class Identity(bakery.ThirdPartyCaveatChecker):
         return [checkers.declared_caveat("username", ctx.get("name"))]
 
     def log_in(self, name: str, password: str) -> tuple[int, Any]:
-        """The token of who knows the password."""
+        """Return a login token if the password is correct."""
         if self.users.get(name) != password:
             return 400, {"Message": "invalid credentials"}
         self._known[f"token of {name}"] = name
         return 200, {"token": {"kind": "form", "value": b64encode(f"token of {name}".encode()).decode()}}
 
     def visit(self, path: str, query: dict[str, str]) -> tuple[int, Any]:
-        """A browser whose user logs in at once."""
+        """Handle a browser visit whose user logs in immediately."""
         self.visited.append(path)
         answer = self.log_in(query["username"], query["password"])
         self._seen.set()
         return answer
 
     def wait(self) -> tuple[int, Any]:
-        """The token of the browser's user."""
+        """Wait for the browser login and return its token."""
         assert self._seen.wait(10)
         return 200, {"kind": "form", "token": list(self._known)[-1]}
 
 
 @contextmanager
 def serve(host: Host, users: dict[str, str]) -> Iterator[Identity]:
-    """An identity server in the namespace of a host."""
+    """Run the server in a host's network namespace during the block."""
     made = Identity(f"http://{host.address}:{PORT}", users)
     server = bind(host, PORT, _handler(made))
     thread = threading.Thread(target=server.serve_forever, args=(0.05,))

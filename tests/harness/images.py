@@ -1,6 +1,4 @@
-"""A server of images, and a cluster of two that downloads them: shared by the tests of what can be had from where.
-
-Owns how they are made and what must be left of a test; refuses to know what is downloaded."""
+"""An image server and a two-member cluster that downloads from it, for image download tests."""
 
 import json
 from collections.abc import Iterator
@@ -16,10 +14,12 @@ CONTAINERS = "/1.0/containers"
 
 @contextmanager
 def downloading(made: Cluster, **preseed: Any) -> Iterator[Cluster]:
-    """Has the first of three members serve images, and the others be a cluster that knows it as `other`. `preseed`:
-    pools, networks and profiles of the cluster."""
+    """Run the first of three daemons as an image server and the others as a cluster with the remote "other".
+
+    `preseed` gives the cluster's pools, networks and profiles.
+    """
     for member in made.members:
-        member.extra["NO_PROXY"] = "*"  # Of whatever proxy this machine has.
+        member.extra["NO_PROXY"] = "*"  # Bypass any proxy configured on this machine.
     try:
         made.start()
         other, first, second = made.members
@@ -36,7 +36,7 @@ def downloading(made: Cluster, **preseed: Any) -> Iterator[Cluster]:
 
 @contextmanager
 def tidied(cluster: Cluster) -> Iterator[Daemon]:
-    """The first member of the cluster; nothing half done is left after the block, and what it has made is removed."""
+    """Yield the cluster's first member. On exit, check for partial downloads and delete containers and images."""
     yield cluster[2]
     for one in cluster.members[1:]:
         assert not list((one.directory / "images").glob(".incoming-*"))
@@ -48,10 +48,10 @@ def tidied(cluster: Cluster) -> Iterator[Daemon]:
 
 
 def another(seed: int) -> bytes:
-    """An image with a fingerprint of its own."""
+    """Return a busybox image whose fingerprint depends on `seed`."""
     return busybox.unified(busybox.assemble(busybox.find_busybox(), padding=1, seed=seed))
 
 
 def begun(member: Daemon, url: str, body: object) -> str:
-    """The URL of an operation that has been started."""
+    """Start an operation and return its URL."""
     return str(json.loads(member.request("POST", url, body)[2])["operation"])

@@ -1,6 +1,4 @@
-"""Who lives in a simulated world: its members, and the clients' calls and reads.
-
-Owns a member's life, from its disk; refuses to say what time it is or what arrives, which is the world's."""
+"""The actors of a Raft simulation: members, client writes and client reads."""
 
 import random
 from dataclasses import dataclass, field
@@ -20,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(eq=False)
 class Member:
-    """One member: its disk outlives its driver."""
+    """A simulated member. Its disk persists across restarts of its driver."""
 
     world: "World"
     number: int
@@ -33,7 +31,7 @@ class Member:
     _on: bool = False
     workers: list[SimulatedWorker] = field(default_factory=list)
     healing: Healing | None = None
-    flipped: bool = False  # whether its store must be found damaged at the next start
+    flipped: bool = False  # The next start must detect a corrupt store.
 
     @property
     def alive(self) -> bool:
@@ -41,7 +39,7 @@ class Member:
 
     @property
     def on(self) -> bool:
-        """Whether its power is on: it may be without a store."""
+        """Whether the member is powered on, even if it has no usable store."""
         return self._on
 
     @property
@@ -50,7 +48,7 @@ class Member:
         return self.driver
 
     def start(self) -> None:
-        """Go on with what is on the disk; when that is no store to start on, fetch one from the others."""
+        """Start from the disk, or resync from the other members if the store is missing or corrupt."""
         self.life += 1
         self._on = True
         if self.healing is None:
@@ -88,7 +86,7 @@ class Member:
         self.world.transmit(self.number, to, message)
 
     def stop(self) -> None:
-        """The process ends, in the middle of what its disk does."""
+        """Kill the process, interrupting any disk job."""
         self.life += 1
         self._on = False
         self.driver = None
@@ -112,14 +110,14 @@ class Member:
             due = self.driver.step(self.world.now)
         except OSError as error:
             self.world.require(self.disk.failing, f"member {self.number} ends: {error}")
-            self.world.kill(self.number, power=False)  # who starts it again is who mends its disk
+            self.world.kill(self.number, power=False)  # The fault that broke the disk restarts the member when it ends.
             return
         self.world.check(self)
         if self.driver is not None:
             self.wake(due)
 
     def pause(self, seconds: float) -> None:
-        """SIGSTOP: nothing happens here, messages pile up, disks finish."""
+        """Simulate SIGSTOP: the member does nothing and messages queue up, but disk jobs complete."""
         self.paused = True
 
         def resume() -> None:
@@ -133,7 +131,7 @@ class Member:
 
 @dataclass(eq=False)
 class Call:
-    """A transaction that a client waits for."""
+    """A transaction that a client is waiting for."""
 
     world: "World"
     member: int
@@ -152,7 +150,7 @@ class Call:
 
 
 class Read:
-    """A barrier: when it is over, the member must have applied all that was acknowledged before it began."""
+    """A read barrier. When it completes, the member must have applied everything acknowledged before it began."""
 
     def __init__(self, world: "World", member: Member) -> None:
         self.done = False

@@ -1,6 +1,4 @@
-"""Runs a function of a test in another network namespace, as a daemon of that host would run it.
-
-Owns the child process that enters the namespace; refuses to make one (`namespaces.py` does)."""
+"""Run a test function in an existing network namespace."""
 
 import functools
 import multiprocessing
@@ -15,9 +13,10 @@ _LIMIT = 60.0
 
 
 def inside(namespace: str, function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-    """Calls a function (async: under trio) inside `namespace` and returns what it returns, or raises what it raises.
+    """Call a function in `namespace` and return its result or raise its exception. Coroutines run under trio.
 
-    A process of its own, because threads that this one keeps for later would stay in its namespace."""
+    A child process is used because this process's cached worker threads would stay in the old namespace.
+    """
     context = multiprocessing.get_context("fork")
     ours, theirs = context.Pipe()
     call = functools.partial(function, *arguments, **options)

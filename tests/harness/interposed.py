@@ -1,6 +1,4 @@
-"""A daemon's wall clock that is off, and syncs of it that fail: the two faults that take a library before libc.
-
-Owns building it (interposed.c) and the files by which a running daemon is told; refuses to choose when."""
+"""Inject wall clock skew and fsync failures into a daemon with an LD_PRELOAD library."""
 
 from pathlib import Path
 
@@ -11,14 +9,14 @@ _SOURCE = Path(__file__).with_name("interposed.c")
 
 
 def build(directory: Path) -> Path:
-    """The library, in `directory`."""
+    """Compile the library into `directory` and return its path."""
     library = directory / "interposed.so"
     run("gcc", "-shared", "-fPIC", "-O2", "-Wall", "-Werror", "-o", str(library), str(_SOURCE), "-ldl")
     return library
 
 
 class Interposed:
-    """What a daemon that is started from now on can be told."""
+    """Controls the injected faults of a daemon, which loads the library at its next start."""
 
     def __init__(self, daemon: Daemon, library: Path) -> None:
         self._faults = Path(f"{daemon.directory}.faults")
@@ -26,13 +24,13 @@ class Interposed:
         daemon.extra |= {"LD_PRELOAD": str(library), "LXD_NODE_TEST_FAULTS": str(self._faults)}
 
     def set_clock(self, offset: int) -> None:
-        """Its wall clock jumps to so many seconds off, and goes on from there; 0 puts it right."""
+        """Offset the daemon's wall clock by `offset` seconds. 0 restores it."""
         fresh = self._faults / "clock.new"
         fresh.write_text(str(offset))
         fresh.rename(self._faults / "clock")
 
     def fail_syncs(self) -> None:
-        """fsync and fdatasync give EIO until `mend_syncs`; what was written stays in the page cache."""
+        """Make fsync and fdatasync fail with EIO until `mend_syncs`. Written data stays in the page cache."""
         (self._faults / "syncs").touch()
 
     def mend_syncs(self) -> None:

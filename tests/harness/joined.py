@@ -1,4 +1,4 @@
-"""Sockets whose two ends are both here, as `node/wire/sockets.py` describes them."""
+"""Connected in-memory stand-ins for an operation's websockets."""
 
 from collections import defaultdict
 from typing import Any, cast
@@ -9,7 +9,7 @@ Channels = dict[str, tuple[trio.MemorySendChannel[Any], trio.MemoryReceiveChanne
 
 
 class Wire:
-    """One end of a socket."""
+    """One end of an in-memory websocket."""
 
     def __init__(self, out: trio.MemorySendChannel[Any], back: trio.MemoryReceiveChannel[Any]) -> None:
         self.send = out.send
@@ -18,7 +18,7 @@ class Wire:
 
 
 class Side:
-    """The sockets of one end, by name."""
+    """The websockets of one peer, by name."""
 
     def __init__(self, out: Channels, back: Channels) -> None:
         self._out = out

@@ -1,6 +1,4 @@
-"""What must hold of a simulated cluster's history and counters once all faults have ended.
-
-Owns these two invariants; those that are checked at every step are `simulation.py`'s."""
+"""History and counter invariants that a Raft simulation checks after all faults have ended."""
 
 from __future__ import annotations
 
@@ -18,8 +16,11 @@ if TYPE_CHECKING:
 
 
 def check_history(world: World, member: Member) -> None:
-    """What a member's history tells was committed so, and only what an installed snapshot skipped is missing, or
-    what was given up: at its beginning when the disk was full, anywhere when a sync failed and power then."""
+    """Check that a member's history matches the committed entries and has no unexplained gaps.
+
+    A gap is allowed where an installed snapshot skipped entries, at the start after a full disk, or after a failed
+    sync.
+    """
     known, at = BEGINNING, f"the history of member {member.number}"
     for chunk in (chunk for chunks in archive.forwards(member.disk, 0) for chunk in chunks):
         given_up = (known == BEGINNING and member.disk.was_full) or member.disk.was_failing
@@ -33,13 +34,15 @@ def check_history(world: World, member: Member) -> None:
 
 
 def _was_sent(world: World, member: Member, index: int) -> bool:
-    """Whether a member got a snapshot of that index from another one. If it falls as soon as the file is there, it
-    never installs it, but starts behind it."""
+    """Return whether a member received a snapshot at `index`.
+
+    A member that crashes right after storing the file never installs it, but restarts from it.
+    """
     return index in world.installed[member.number] or name_of(index) in member.disk.received
 
 
 def check_counters(world: World, state: State) -> None:
-    """None applied twice: a counter is as high as the transactions that raised it, each of which left its mark."""
+    """Check that no transaction was applied twice: each counter equals its number of markers."""
     raised: dict[str, int] = defaultdict(int)
     for document in state.group("done", "").values():
         raised[document.value.decode()] += 1

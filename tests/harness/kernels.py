@@ -1,4 +1,4 @@
-"""What tests of storage pools need of the host."""
+"""Skip storage tests when the host lacks a required feature."""
 
 import shutil
 import subprocess
@@ -7,25 +7,25 @@ import pytest
 
 
 def require_thin_pools() -> None:
-    """Skips the test on a kernel without those of LVM."""
+    """Skip the test if the kernel does not support LVM thin pools."""
     if subprocess.run(["modprobe", "dm_thin_pool"], capture_output=True).returncode:
         pytest.skip("this kernel has no thin pools")
 
 
 def require_zfs() -> None:
-    """Skips the test on a host without ZFS."""
+    """Skip the test if ZFS is unavailable."""
     if not shutil.which("zfs") or subprocess.run(["modprobe", "zfs"], capture_output=True).returncode:
         pytest.skip("this host has no ZFS")
 
 
 def require_ceph_tools() -> None:
-    """Skips the test on a host that cannot run Ceph."""
+    """Skip the test if the Ceph daemons are not installed."""
     if not shutil.which("ceph-osd"):
         pytest.skip("this host has no Ceph")
 
 
 def require_ceph() -> None:
-    """Skips the test on a host that cannot run Ceph, or use its images."""
+    """Skip the test if the Ceph daemons or the rbd kernel module are unavailable."""
     require_ceph_tools()
     if subprocess.run(["modprobe", "rbd"], capture_output=True).returncode:
         pytest.skip("this kernel has no rbd")

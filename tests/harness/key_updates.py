@@ -1,25 +1,23 @@
-"""What one side of TLS sends to change its keys, which no library does as often.
-
-Owns these records of TLS 1.3 (RFC 8446) behind the handshake; all else is `ssl`'s."""
+"""Craft TLS 1.3 KeyUpdate records (RFC 8446), to send more of them than a library would."""
 
 import hmac
 from pathlib import Path
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-_KEY_UPDATE = b"\x18\0\0\x01\x01" + b"\x16"  # It asks for one back, and is a message of the handshake.
+_KEY_UPDATE = b"\x18\0\0\x01\x01" + b"\x16"  # KeyUpdate with update_requested, then the content type "handshake".
 
 
 class KeyUpdates:
-    """Of who has just shaken hands with TLS_AES_256_GCM_SHA384, and has sent nothing yet."""
+    """KeyUpdate records for a TLS_AES_256_GCM_SHA384 connection that has sent nothing since its handshake."""
 
     def __init__(self, keys: Path, side: str = "CLIENT") -> None:
-        """`keys`: the file in which `ssl` has written down its secrets. `side`: CLIENT or SERVER."""
+        """Read the traffic secret of `side` ("CLIENT" or "SERVER") from the key log file `keys`."""
         lines = [line.split() for line in keys.read_text().splitlines()]
         self._use(bytes.fromhex([words[2] for words in lines if words[0] == f"{side}_TRAFFIC_SECRET_0"][-1]))
 
     def next(self) -> bytes:
-        """One that says that the next has another key."""
+        """Return a KeyUpdate record and switch to the next key."""
         record = self._seal(_KEY_UPDATE)
         self._use(self._expand(b"traffic upd", 48))
         return record
@@ -35,7 +33,7 @@ class KeyUpdates:
         return head + self._cipher.encrypt(nonce, message, head)
 
     def _expand(self, label: bytes, length: int) -> bytes:
-        """HKDF-Expand-Label without a context, of at most one hash."""
+        """Compute HKDF-Expand-Label with an empty context, for at most one hash length of output."""
         label = b"tls13 " + label
         info = length.to_bytes(2) + bytes([len(label)]) + label + b"\0"
         return hmac.digest(self._secret, info + b"\x01", "sha384")[:length]

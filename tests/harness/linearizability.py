@@ -1,8 +1,8 @@
-"""Whether a history of clients could have come from one copy that does one operation at a time (Wing and Gong).
+"""A Wing and Gong linearizability checker for client histories.
 
-Owns the model of one named object (absent, or a version) and the search. Pruned: what was reached before is not
-searched again, and what changes nothing is done as soon as it can be, since that hinders nothing. Refuses to record:
-`clients.py` does. Each key is checked alone, which is enough."""
+Each key is an independent register that is either absent or has a version. The search skips visited states and
+linearizes operations without side effects as early as possible.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -16,10 +16,13 @@ Kind = Literal["create", "update", "delete", "read"]
 
 @dataclass(frozen=True)
 class Operation:
-    """One call of a client on a key, between two moments.
+    """One client call on a key, with its invocation and return times.
 
-    `value`: the version that it writes, unique in the history; `expected`: the version that an update replaces;
-    `result`: "ok", "exists", "missing", "changed", for a read the version, and "unknown" with `returned` NEVER."""
+    Attributes:
+        result: "ok", "exists", "missing", "changed", the version read, or "unknown" if `returned` is `NEVER`.
+        value: The version written, unique in the history.
+        expected: The version that an update replaces.
+    """
 
     key: str
     kind: Kind
@@ -31,7 +34,7 @@ class Operation:
 
 
 def next_state(state: str, operation: Operation) -> str | None:
-    """The version after an operation with its result; None when it cannot have that result in this state."""
+    """Return the version after an operation, or None if its result is impossible in `state`."""
     after, result = _do(state, operation)
     return after if operation.result in (result, "unknown") else None
 
@@ -51,7 +54,7 @@ def _do(state: str, operation: Operation) -> tuple[str, str]:
 
 
 def violations(history: Iterable[Operation]) -> dict[str, list[Operation]]:
-    """The keys whose operations have no order, each with its operations by time."""
+    """Return the keys whose histories are not linearizable, with their operations in invocation order."""
     keys: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
         keys[operation.key].append(operation)
@@ -60,7 +63,7 @@ def violations(history: Iterable[Operation]) -> dict[str, list[Operation]]:
 
 
 def is_linearizable(operations: Sequence[Operation]) -> bool:
-    """Whether the operations of one key, by the time of their invocation, have an order that explains all results."""
+    """Return whether one key's operations, sorted by invocation time, are linearizable."""
     known = sum(1 << number for number, one in enumerate(operations) if one.result != "unknown")
     seen: set[tuple[int, str]] = set()
     stack = [(0, ABSENT)]
@@ -76,7 +79,7 @@ def is_linearizable(operations: Sequence[Operation]) -> bool:
 
 
 def _steps(operations: Sequence[Operation], done: int, state: str) -> list[tuple[int, str]]:
-    """What can come next: an operation that began before every other one that is left has ended."""
+    """Return the successor states. An operation can be next if it began before any remaining one returned."""
     steps = []
     limit = NEVER
     for number, one in enumerate(operations):
@@ -90,5 +93,5 @@ def _steps(operations: Sequence[Operation], done: int, state: str) -> list[tuple
             return [(done | 1 << number, state)]
         if after is not None and after != state:
             steps.append((done | 1 << number, after, one.result == "unknown"))
-    steps.sort(key=lambda step: not step[2])  # the stack gives what is known first
+    steps.sort(key=lambda step: not step[2])  # Pop operations with known results first.
     return [(mask, after) for mask, after, _ in steps]

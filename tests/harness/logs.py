@@ -1,6 +1,4 @@
-"""Logs with real files and threads, whose members are in this process and speak over streams in memory.
-
-Owns who is cut off from whom; refuses to look into a driver beyond its links."""
+"""An in-process Raft cluster with real files and threads, connected by in-memory streams."""
 
 import uuid
 from collections.abc import Callable
@@ -40,7 +38,7 @@ async def within(seconds: float, holds: Callable[[], bool]) -> None:
 
 
 class Cluster:
-    """Members in one process; `cut` parts one from the others until `mend`."""
+    """Raft members in one process. `cut` isolates a member until it is removed from `away`."""
 
     def __init__(self, folder: Path, nursery: trio.Nursery) -> None:
         self.folder = folder
@@ -48,7 +46,7 @@ class Cluster:
         self.logs: dict[int, Log] = {}
         self.scopes: dict[int, trio.CancelScope] = {}
         self.away: set[int] = set()
-        self.deaf: set[int] = set()  # who accepts no streams
+        self.deaf: set[int] = set()  # Members that refuse incoming connections.
 
     def dial(self, own: int) -> Dial:
         async def dial(member: int) -> trio.abc.Stream:

@@ -1,6 +1,7 @@
-"""One raft driver whose other members are played by the test: it says what they send, and looks at what they would get.
+"""One Raft driver with scripted peers, a virtual clock and a disk that the test can stall.
 
-Owns time and a disk that can be held; refuses to know what is right, which is the test's to say."""
+The test injects the peers' messages and inspects the messages sent to them.
+"""
 
 import random
 from collections.abc import Callable, Collection, Sequence
@@ -21,8 +22,10 @@ from tests.harness.disks import HeldWorker, MemoryDisk, believe
 
 
 class Lone:
-    """Member 1 of `voters`, with a log that begins with their documents; or, with `lost_term`, one that begins with
-    nothing in the place of one that was lost, and is linked to members 2 to 4."""
+    """Member 1 of `voters`, with a log that starts with the member records.
+
+    With `lost_term`, the log is instead the empty replacement of a lost one, and members 2 to 4 are connected.
+    """
 
     def __init__(
         self,
@@ -51,7 +54,7 @@ class Lone:
         self.start()
 
     def start(self, *, held: bool = False) -> None:
-        """Begin with what the process before has left, its disk held or not."""
+        """Start the driver from the current disk content. If `held`, the disk worker is stalled."""
         self.worker, self.snapshots = HeldWorker(), HeldWorker()
         self.worker.held = held
         deliver = lambda member, message: self.outbox.append((member, dict(message)))  # noqa: E731
@@ -61,15 +64,17 @@ class Lone:
             self.disk, self.now, chance, *workers, deliver, self.limits, self.off, copy_until=self.copy_until
         )
         believe(self.driver.journal, self.off)
-        self.driver.links_awaited_since -= 60  # grace is over
+        self.driver.links_awaited_since -= 60  # Skip the startup grace period.
         self.driver.removals._listened = 60
         for member in (self.driver.journal.members.all or self.members.all) - {1}:
             self.driver.link(member, up=True)
         self.settle()
 
     def kill_writing(self, cause: Callable[[], None], operations: int) -> None:
-        """The process is killed after so many operations of the disk work that `cause` makes, and starts again. The
-        page cache stays."""
+        """Kill the member after `operations` of the disk operations that `cause` triggers, and restart it.
+
+        The page cache survives.
+        """
         self.worker.held = True
         cause()
         self.worker.die(self.disk, operations)
@@ -84,7 +89,7 @@ class Lone:
         self.driver.step(self.now)
 
     def settle(self) -> None:
-        """Step until nothing more comes of it at this moment."""
+        """Step the driver until it has handled everything that is currently due."""
         for _ in range(4):
             self.step(0.0001)
 
@@ -102,10 +107,10 @@ class Lone:
     def sent(self, kind: str, to: int | None = None) -> list[Message]:
         return [message for member, message in self.outbox if message["type"] == kind and to in (None, member)]
 
-    # What other members do.
+    # Actions of the peers
 
     def append(self, leader: int, previous: int, entries: Sequence[LogEntry] = (), **fields: Any) -> None:
-        """`leader` sends entries behind index `previous`, by default of the log that both have."""
+        """Receive entries from `leader` after index `previous`, whose term matches the local log by default."""
         previous_term = fields.pop("previous_term", None)
         if previous_term is None:
             previous_term = self.driver.journal.term_at(previous)
@@ -117,7 +122,7 @@ class Lone:
         self.hear(member, "next_node_idx", **fields)
 
     def elect(self) -> None:
-        """Let this member become leader, by the votes of the first others that make a majority."""
+        """Make this member the leader with the votes of the smallest majority."""
         others = [member for member in self.voters if member != 1][: len(self.voters) // 2]
         while not self.sent("prevote"):
             self.step(0.05)
@@ -129,7 +134,7 @@ class Lone:
         self.outbox.clear()
 
     def lead(self) -> None:
-        """Be elected, and have everything committed by everybody."""
+        """Win an election and have all peers acknowledge the whole log."""
         self.elect()
         self.answer_all()
         assert self.driver.core.established
@@ -148,5 +153,5 @@ class Lone:
 
 
 def entry(index: int, term: int, *changes: Transaction) -> LogEntry:
-    """An entry as a leader would send it."""
+    """Return a log entry as a leader would send it."""
     return pack([encode(change) for change in changes], LEVEL), index, term

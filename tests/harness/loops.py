@@ -1,4 +1,4 @@
-"""Whether the loop runs while something is done that somebody else has made dear."""
+"""Check that expensive input does not block the event loop."""
 
 import gc
 import time
@@ -11,8 +11,10 @@ import trio.lowlevel
 
 @contextmanager
 def heap_apart() -> Iterator[None]:
-    """The collector of garbage leaves alone what was there before the block, as in a daemon. A search through all that
-    pytest holds would count as the work."""
+    """Exclude existing objects from garbage collection, as the daemon does.
+
+    Otherwise the time to scan pytest's heap would be measured too.
+    """
     gc.freeze()
     try:
         yield
@@ -22,8 +24,10 @@ def heap_apart() -> Iterator[None]:
 
 @asynccontextmanager
 async def loop_runs(held: float = 0.5) -> AsyncIterator[None]:
-    """Fails when the loop stands still while this process works for longer than `held` seconds, within the block. By
-    the processor's clock: on a busy machine everything stands still now and then."""
+    """Fail if the event loop is blocked for more than `held` seconds during the block.
+
+    CPU time is measured, because wall time is unreliable on a loaded machine.
+    """
     worst = 0.0
 
     async def tick() -> None:

@@ -1,6 +1,4 @@
-"""An lxcfs where no init system starts its service, or one that the rest of the host does not see.
-
-Owns the process and its mount; refuses to know who uses it."""
+"""Run lxcfs on a host without an init system, or in a private mount namespace."""
 
 import os
 import signal
@@ -14,8 +12,12 @@ _SHOWS_MEMORY = " /proc/meminfo /proc/meminfo "
 
 
 def start(folder: Path, enter: Sequence[str] = ()) -> "subprocess.Popen[bytes]":
-    """Starts one that goes on without us, and waits until it answers. `folder` has its pid and its log; `enter`: what
-    to put before a command that runs where it is to be seen."""
+    """Start a detached lxcfs and wait until it responds.
+
+    Args:
+        folder: Directory for the PID file and the log.
+        enter: Command prefix that enters the target mount namespace.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     with open(folder / "lxcfs.log", "ab") as output:
         argv = [*enter, "lxcfs", "--foreground", "--pidfile", str(folder / "lxcfs.pid"), ROOT]
@@ -27,12 +29,12 @@ def start(folder: Path, enter: Sequence[str] = ()) -> "subprocess.Popen[bytes]":
 
 
 def is_running(enter: Sequence[str] = ()) -> bool:
-    """Whether one answers there."""
+    """Return whether lxcfs responds in the namespace that `enter` enters."""
     return subprocess.run([*enter, "test", "-e", f"{ROOT}/proc/meminfo"], timeout=10).returncode == 0
 
 
 def end(folder: Path) -> None:
-    """Ends the one that was started with `folder`, unless containers use it still."""
+    """Stop the lxcfs that was started with `folder`, unless containers still use it."""
     file = folder / "lxcfs.pid"
     with suppress(FileNotFoundError, ValueError, ProcessLookupError):
         pid = int(file.read_text())

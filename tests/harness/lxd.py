@@ -1,6 +1,4 @@
-"""A real LXD in namespaces of its own, alone or beside lxd-node, for what the two give each other.
-
-Owns the processes and their end; refuses to know what is given."""
+"""Run a real LXD in private namespaces, alone or next to lxd-node, for interoperability tests."""
 
 import ctypes
 import os
@@ -22,18 +20,18 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def find_lxd() -> str | None:
-    """LXD's daemon on this host, or None."""
+    """Return the path of the LXD daemon, or None if it is not installed."""
     return shutil.which("lxd")
 
 
 class Lxd(Daemon):
-    """LXD with its state in `directory`: asked like any daemon, and by the same client."""
+    """A real LXD with its state in `directory`, controlled like any other `Daemon`."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, name="lxd")
 
     def start(self, *options: str) -> "Lxd":
-        """Starts it in namespaces of its own; it ends with this process at the latest."""
+        """Start LXD in private namespaces. It is killed when this process exits."""
         self.directory.mkdir(mode=0o711, parents=True, exist_ok=True)
         spaces = ("--mount", "--net", "--pid", "--ipc", "--uts", "--fork", "--kill-child=KILL")
         with open(f"{self.directory}.log", "ab") as output:
@@ -50,26 +48,26 @@ class Lxd(Daemon):
         return self
 
     def inside(self) -> list[int]:
-        """The processes that entered its namespaces: the first of its pid namespace."""
+        """Return the PIDs of the children of unshare, that is, the init of LXD's PID namespace."""
         assert self.process is not None
         children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text()
         return [int(pid) for pid in children.split()]
 
     def kill(self) -> None:
-        """Ends it: with the first process of its pid namespace goes all that it started."""
+        """Kill the init of LXD's PID namespace, and with it everything that LXD started."""
         assert self.process is not None
         for pid in self.inside():
             os.kill(pid, signal.SIGKILL)
         self.process.wait(10)
 
     def stop(self) -> None:
-        """Ends it, and what it left on the host."""
+        """Kill LXD and clean up the host."""
         self.kill()
         self.sweep()
 
 
 class Neighbours:
-    """`lxd` and `lxd-node` on one switch, each with a pool and a root disk in the default profile."""
+    """LXD and lxd-node on one switch, each with a pool and a root disk in the default profile."""
 
     def __init__(self, folder: Path, prefix: str, network: str) -> None:
         self._cluster = Cluster(folder / "o", 1, prefix, network)
@@ -82,7 +80,7 @@ class Neighbours:
         for server in self.servers.values():
             server.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
             server.put("/1.0/profiles/default", {"devices": {"root": {"type": "disk", "path": "/", "pool": "default"}}})
-            # LXD tries an address that is not there only once, and half a minute later again.
+            # LXD retries binding to a missing address only after 30 seconds.
             address = ":8443" if server is self.lxd else server.address
             server.patch("/1.0", {"config": {"core.https_address": address, "core.trust_password": PASSWORD}})
         self._plug()
@@ -93,7 +91,7 @@ class Neighbours:
         self.addresses["lxd"] = f"{self._cluster.switch.plug(self.lxd.inside()[0], 9)}:8443"
 
     def revive(self, server: Daemon) -> None:
-        """Starts one again that was killed."""
+        """Restart a server that was killed."""
         server.start()
         if server is self.lxd:
             self._plug()
@@ -102,7 +100,7 @@ class Neighbours:
 
     @contextmanager
     def slow(self, rate: int) -> Iterator[Callable[[], int]]:
-        """The link between the two carries `rate` kbit/s while the block runs, which gets how many bytes have gone."""
+        """Limit the link between the servers to `rate` kbit/s. Yield a function that counts the bytes transferred."""
         switch = self._cluster.switch
         before = switch.passed(1)
         switch.narrow(1, rate)

@@ -1,6 +1,7 @@
-"""A stand-in for MAAS: the parts of its REST API 2.0 that concern devices, as its documentation describes them.
+"""A fake MAAS server with the device endpoints of REST API 2.0, written from the documentation.
 
-Owns machines, subnets and devices in memory, with MAAS' rules for them; refuses requests without a fresh signature."""
+It keeps machines, subnets and devices in memory, validates them as MAAS does and requires a fresh OAuth signature.
+"""
 
 import ipaddress
 import json
@@ -22,12 +23,17 @@ Fields = dict[str, list[str]]
 
 
 class Refusal(Exception):
-    """A status and the words of the answer."""
+    """An error response with its HTTP status and body as arguments."""
 
 
 class Maas:
-    """`machines`: their ids by name. `fails`: methods and operations that end in an error, such as `link_subnet`.
-    `nonsense`: what is answered to all, "" for what is right."""
+    """The state of the fake MAAS server.
+
+    Attributes:
+        machines: System IDs by host name.
+        fails: HTTP methods and operations that fail, such as "link_subnet".
+        nonsense: If not empty, replaces the body of every 200 response.
+    """
 
     def __init__(self, url: str, machines: list[str]) -> None:
         self.url = url
@@ -46,7 +52,7 @@ class Maas:
 
     @property
     def devices(self) -> dict[str, Any]:
-        """Parent and interfaces by host name: each with its hardware address, and its address in each subnet."""
+        """Map each device's host name to (parent, {interface: (MAC address, {subnet: IP address})})."""
         return {
             device["hostname"]: (
                 device["parent"].removeprefix("id-"),
@@ -62,7 +68,7 @@ class Maas:
         }
 
     def answer(self, method: str, path: str, authorization: str, fields: Fields) -> Any:
-        """What is answered, None for nothing. Refusal."""
+        """Handle a request and return the response data, or None for no content. Raise `Refusal` on errors."""
         self._check_signature(authorization)
         op = fields.pop("op", [""])[0]
         if {op, method} & self.fails:
@@ -212,7 +218,7 @@ class Maas:
 
 @contextmanager
 def serve(host: Host, machines: list[str], known: Maas | None = None) -> Iterator[Maas]:
-    """A MAAS in the namespace of a host; `known`: one that was away."""
+    """Run the server in a host's network namespace. Pass `known` to resume with an earlier state."""
     maas = known or Maas(f"http://{host.address}:{PORT}/MAAS", machines)
     server = bind(host, PORT, _handler(maas))
     thread = threading.Thread(target=server.serve_forever, args=(0.05,))

@@ -1,5 +1,4 @@
-"""A program that writes into its file by memory: the kernel notes the time of the first write to a page alone, until
-that page is on the disk."""
+"""Write to a file through mmap, where only the first write to a clean page updates the mtime."""
 
 import mmap
 from collections.abc import Iterator
@@ -9,7 +8,7 @@ from pathlib import Path
 
 @contextmanager
 def mapped(path: Path) -> Iterator[mmap.mmap]:
-    """The memory that is the one page of a new file."""
+    """Create a one-page file and yield a shared mapping of it."""
     path.write_bytes(bytes(4096))
     with open(path, "r+b") as file, mmap.mmap(file.fileno(), 4096) as memory:
         yield memory

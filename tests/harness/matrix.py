@@ -1,5 +1,4 @@
-"""A plugin of pytest for `scripts/lab storage`: ends with a table of what each kind of pool says that it can do, and
-of how each test went on it."""
+"""A pytest plugin for `scripts/lab storage` that prints capabilities and test results per pool type."""
 
 from collections import defaultdict
 from dataclasses import asdict
@@ -10,11 +9,11 @@ from lxdnode.drivers.storage.base import Driver, Sender
 
 _rows: defaultdict[str, dict[str, str]] = defaultdict(dict)
 _OUTCOMES = {"passed": "passed", "skipped": "-", "failed": "FAILED", "error": "FAILED"}
-"""The last counts: a test that has passed can fail while its pool is removed."""
+"""Later entries take precedence: a test that passed can still fail in teardown."""
 
 
 def note(kind: str, pool: Driver) -> None:
-    """Gives a kind of pool its column."""
+    """Add a column with the capabilities of a pool type."""
     said = asdict(pool.capabilities) | {"shared": pool.is_shared, "streams": isinstance(pool, Sender)}
     for name, value in said.items():
         _rows[f"`{name}`"][kind] = "yes" if value else "no"

@@ -1,4 +1,4 @@
-"""What `lxc monitor` hears on a member while a block runs."""
+"""Capture the events that `lxc monitor` receives from a member."""
 
 import json
 import subprocess
@@ -9,8 +9,11 @@ from tests.harness.daemons import Daemon, within
 
 
 class Monitor:
-    """`lxc monitor` of one type of events. `poke` makes one: the client does not say when it listens, so it is poked
-    until it hears something. `remote`: by which remote of the client's, `NAME:`."""
+    """A context manager that runs `lxc monitor` for one event type.
+
+    The client does not report when it has subscribed, so `poke` is called to generate events until one arrives.
+    `remote` is an optional client remote, written `NAME:`.
+    """
 
     def __init__(self, member: Daemon, kind: str, poke: Callable[[], object], remote: str = "") -> None:
         self._member = member
@@ -41,10 +44,10 @@ class Monitor:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the client has gone by itself."""
+        """Whether the client has exited by itself."""
         return self._process.poll() is not None
 
     def heard(self) -> list[dict[str, Any]]:
-        """The metadata of the events so far, those of the pokes among them."""
+        """Return the metadata of the events received so far, including those caused by `poke`."""
         lines = self._path.read_text().splitlines()
         return [json.loads(line)["metadata"] for line in lines if line.endswith("}")]

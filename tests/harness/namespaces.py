@@ -1,6 +1,4 @@
-"""Network namespaces on one switch: a host of its own for each member, without a route to anywhere else.
-
-Owns making and removing them; refuses to run anything inside (`daemons.py` does)."""
+"""Isolated network namespaces on a shared bridge, which act as the hosts of cluster members."""
 
 import json
 import subprocess
@@ -9,11 +7,11 @@ from pathlib import Path
 
 
 class HostError(Exception):
-    """A host tool failed; the text has the command and its own words."""
+    """An external command failed. The message has the command line and its stderr."""
 
 
 def run(*argv: str, check: bool = True) -> str:
-    """Runs a host tool and returns its output. HostError with its words when it fails and `check` is set."""
+    """Run a command and return its stdout. Raise `HostError` if it fails and `check` is set."""
     done = subprocess.run(argv, capture_output=True, text=True, timeout=60)
     if check and done.returncode:
         raise HostError(f"{' '.join(argv)}: {done.stderr.strip() or done.returncode}")
@@ -22,23 +20,26 @@ def run(*argv: str, check: bool = True) -> str:
 
 @dataclass(frozen=True)
 class Host:
-    """A namespace with one interface `eth0` on the switch."""
+    """A network namespace whose `eth0` is connected to the switch."""
 
     namespace: str
     address: str
 
     @property
     def enter(self) -> list[str]:
-        """What to put before a command so that it runs in the namespace.
+        """The command prefix that enters the network namespace.
 
-        nsenter and not `ip netns exec`, which mounts a fresh /sys and so hides the cgroups."""
+        It uses nsenter because `ip netns exec` mounts a fresh /sys, which hides the cgroups.
+        """
         return ["nsenter", f"--net=/run/netns/{self.namespace}", "--"]
 
     @property
     def inhabit(self) -> list[str]:
-        """What to put before a daemon: like `enter`, with a /sys that shows the namespace's interfaces (liblxc looks
-        for bridges there), and the host's cgroups and AppArmor. The mounts are the daemon's own, and go with it and
-        what it has started."""
+        """The command prefix for a daemon: like `enter`, with a private mount namespace.
+
+        Its /sys shows the namespace's interfaces, because liblxc looks for bridges there, and the host's cgroups and
+        AppArmor.
+        """
         return [*self.enter, "unshare", "--mount", "--propagation", "slave", "sh", "-c", _SYS, "sh"]
 
 
@@ -55,7 +56,7 @@ exec "$@"
 
 
 class Switch:
-    """A bridge in a namespace of its own, and the hosts that hang on it. `prefix` names them all."""
+    """A bridge in its own namespace, with attached hosts. All namespace names start with `prefix`."""
 
     def __init__(self, prefix: str, network: str = "10.94.0") -> None:
         self._prefix = prefix
@@ -63,11 +64,11 @@ class Switch:
         self._name = f"{prefix}sw"
 
     def host(self, number: int) -> Host:
-        """The host with a number; made by `up`."""
+        """Return the host with the given number. `up` creates it."""
         return Host(f"{self._prefix}{number}", f"{self._network}.{number}")
 
     def up(self, count: int) -> list[Host]:
-        """Makes the switch and `count` hosts; what exists already is kept."""
+        """Create the switch and `count` hosts, keeping any that already exist."""
         if not _exists(self._name):
             run("ip", "netns", "add", self._name)
             run("ip", "-n", self._name, "link", "add", "switch", "type", "bridge")
@@ -89,10 +90,11 @@ class Switch:
         run("ip", "-n", name, "link", "set", "eth0", "up")
 
     def plug(self, pid: int, number: int) -> str:
-        """Hangs the network namespace of a process on the switch as well; returns its address there.
+        """Connect the network namespace of a process to the switch and return its IP address.
 
-        Its successor has the same hardware address, which the others remember. The kernel may still be taking down
-        the namespace of the one before, whose port would be in the way."""
+        The MAC address is fixed so that neighbor caches stay valid after a restart. The old port is deleted first,
+        because the kernel may still be tearing down the previous namespace.
+        """
         address, inside = f"{self._network}.{number}", ["nsenter", "-t", str(pid), "--net", "ip"]
         port, peer = f"port{number}", ("name", "eth0", "address", f"02:00:00:00:00:{number:02x}", "netns", str(pid))
         run("ip", "-n", self._name, "link", "del", port, check=False)
@@ -103,25 +105,25 @@ class Switch:
         return address
 
     def cut(self, number: int) -> None:
-        """Takes the link of a host down."""
+        """Take a host's link down."""
         run("ip", "-n", self._name, "link", "set", f"port{number}", "down")
 
     def heal(self, number: int) -> None:
-        """Brings the link of a host up again."""
+        """Bring a host's link back up."""
         run("ip", "-n", self._name, "link", "set", f"port{number}", "up")
 
     def narrow(self, number: int, rate: int) -> None:
-        """Lets the link of a host carry `rate` kbit/s each way; what does not fit waits for half a second at most."""
+        """Limit a host's link to `rate` kbit/s in each direction, with at most 500 ms of queueing."""
         for end in self._ends(number):
             run(*end, "root", "tbf", "rate", f"{rate}kbit", "burst", "4k", "latency", "500ms")
 
     def widen(self, number: int) -> None:
-        """Lets the link of a host carry anything again."""
+        """Remove the rate limit from a host's link."""
         for end in self._ends(number):
             run(*end, "root", "pfifo")
 
     def passed(self, number: int) -> int:
-        """Bytes that have gone over the link of a host, both ways."""
+        """Return the total number of bytes that a host has sent and received."""
         shown = run("ip", "-n", self.host(number).namespace, "-s", "-j", "link", "show", "eth0")
         [link] = json.loads(shown)
         return sum(int(link["stats64"][way]["bytes"]) for way in ("rx", "tx"))
@@ -131,7 +133,7 @@ class Switch:
         return [["tc", "-n", namespace, "qdisc", "replace", "dev", device] for namespace, device in ends]
 
     def down(self) -> None:
-        """Removes the switch and every host of this prefix."""
+        """Remove the switch and all hosts with this prefix."""
         for path in sorted(Path("/run/netns").glob(f"{self._prefix}*")):
             if path.name == self._name or path.name.removeprefix(self._prefix).isdigit():
                 run("ip", "netns", "del", path.name, check=False)

@@ -1,4 +1,4 @@
-"""Subvolumes of btrfs in the volume of a container, as a Docker or systemd inside would make them."""
+"""Create nested btrfs subvolumes in a container's volume, as Docker or systemd would."""
 
 import os
 from pathlib import Path
@@ -6,11 +6,11 @@ from pathlib import Path
 from lxdnode.drivers.storage.btrfs import subvolumes
 
 NESTED = {"rootfs/a": "writable", "rootfs/a/x-y/b": "read-only", "rootfs/a/x-y/b/c": "writable"}
-"""What `shape` says after `nest`."""
+"""The expected result of `shape` after `nest`."""
 
 
 def nest(volume: Path) -> None:
-    """Makes them, each with a file that says its path. They belong to whom the root file system belongs."""
+    """Create the nested subvolumes, owned like the rootfs, each with a file that contains its path."""
     owner = (volume / "rootfs").stat()
     for name in NESTED:
         path = volume / name
@@ -23,7 +23,7 @@ def nest(volume: Path) -> None:
 
 
 def shape(volume: Path) -> dict[str, str]:
-    """What each of them is now: writable, read-only or a directory. All have their files."""
+    """Assert that the files are intact and classify each path as "writable", "read-only" or "directory"."""
     assert [(volume / name / "file").read_text() for name in NESTED] == list(NESTED)
     return {name: _kind(volume / name) for name in NESTED}
 

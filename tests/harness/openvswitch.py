@@ -1,6 +1,4 @@
-"""An Open vSwitch of a test's own: its database and its process, in the network namespace of a daemon.
-
-Owns the two processes; refuses to make bridges (the daemon does, and finds it by `OVS_RUNDIR`)."""
+"""A private Open vSwitch in a daemon's network namespace. The daemon finds it through OVS_RUNDIR."""
 
 import os
 import signal
@@ -14,8 +12,10 @@ _SCHEMA = "/usr/share/openvswitch/vswitch.ovsschema"
 
 
 class OpenVSwitch:
-    """Runs once it is made, until `stop`. `enter`: what to put before a command so that it runs where the bridges are
-    to be. `environment`: what who uses it needs."""
+    """ovsdb-server and ovs-vswitchd, which run from construction until `stop`.
+
+    `enter` is the command prefix that enters the namespace. Clients need the variables in `environment`.
+    """
 
     def __init__(self, directory: Path, enter: Sequence[str]) -> None:
         directory.mkdir(parents=True)
@@ -29,19 +29,19 @@ class OpenVSwitch:
         self.start()
 
     def start(self) -> None:
-        """Starts the process that has the bridges, at first or after its `fall`."""
+        """Start ovs-vswitchd, initially or after `fall`."""
         self._run(*self._process)
 
     def fall(self) -> None:
-        """Ends that process."""
+        """Kill ovs-vswitchd."""
         os.kill(int((self._directory / "ovs-vswitchd.pid").read_text()), signal.SIGKILL)
 
     def ask(self, *words: str) -> str:
-        """What `ovs-vsctl` says."""
+        """Run `ovs-vsctl` and return its output."""
         return self._run("ovs-vsctl", "--timeout=10", *words)
 
     def stop(self) -> None:
-        """Ends both processes; what the kernel has of the bridges goes with the namespace."""
+        """Kill both processes. The kernel's bridge state is removed with the namespace."""
         for file in sorted(self._directory.glob("*.pid"), reverse=True):
             os.kill(int(file.read_text()), signal.SIGKILL)
 

@@ -1,4 +1,4 @@
-"""The other server of a migration, played by a test."""
+"""Let a test act as the remote server of a migration."""
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -12,7 +12,7 @@ from tests.harness.daemons import Daemon
 
 @asynccontextmanager
 async def sockets_of(server: Daemon, operation: dict[str, Any]) -> AsyncIterator[dict[str, WebSocketConnection]]:
-    """The websockets of an operation, by name. They are cut after the block."""
+    """Connect to an operation's websockets and yield them by name. They are aborted on exit."""
     async with AsyncExitStack() as opened, trio.open_nursery() as nursery:
         sockets = {}
         for name, secret in operation["metadata"].items():

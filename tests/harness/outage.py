@@ -1,8 +1,9 @@
-"""`scripts/lab power` and `scripts/lab kill`: a server with pools on LVM, ZFS and Ceph loses its power, or its daemon.
+"""Cut the power or kill the daemon of a server with LVM, ZFS and Ceph pools, and check its recovery.
 
-A boot is dear, so one outage breaks off all: each operation (`cases.py`) once after each of its steps (`held.py`), and
-once wherever it happens to be. `before` prints what was asked and what was acknowledged, and `now` when the power is to
-be cut; `after` reads that, and judges. It takes the whole machine for itself."""
+Booting is expensive, so one outage interrupts every operation: once after each of its steps and once at an arbitrary
+point. The "before" part prints the requested and acknowledged operations, then "now" when the power should be cut. The
+"after" part reads that output and checks the result. The test needs a dedicated machine.
+"""
 
 import argparse
 import os
@@ -29,11 +30,11 @@ POOLS = {
 }
 _PLACE = Path(os.environ.get("OUTAGE_IN", "/var/lib"), "lxdn-outage")
 _WRITE_BACK = {"/proc/sys/vm/dirty_writeback_centisecs": "0", "/sys/module/zfs/parameters/zfs_txg_timeout": "3600"}
-"""The kernel writes no data by the clock: what nobody has synced is lost, also minutes later."""
+"""Disable periodic writeback, so that unsynced data is lost even minutes later."""
 
 
 class Outage:
-    """A server with some of `POOLS`, in each of which a container runs."""
+    """A server with a subset of `POOLS` and a running container in each pool."""
 
     def __init__(self, pools: list[str]) -> None:
         self._pools = pools
@@ -42,7 +43,7 @@ class Outage:
         self._clients = ThreadPoolExecutor(1000)
         os.environ.update(self._ceph.environment)
 
-    # Before.
+    # Before the outage
 
     def found(self) -> None:
         server = self._server
@@ -60,14 +61,14 @@ class Outage:
             server.put(f"{_running(pool)}/state", {"action": "start"})
 
     def hold(self, kinds: list[str], first: int, step: int) -> None:
-        """Has operations stand still after each `step`th of their steps, until one comes to its end."""
+        """Pause an instance of each operation after every `step`th step, until one runs to completion."""
         for pool, kind in product(self._pools, kinds):
             for steps in count(first, step):
                 if not self.is_held(Case(pool, kind, str(steps))):
                     break
 
     def is_held(self, case: Case) -> bool:
-        """Has an operation stand still after as many steps as its label says; False when it has fewer."""
+        """Pause an operation after the number of steps in its label. Return False if it completes first."""
         self._prepared(case)
         order = Path(f"{self._server.directory}.steps")
         order.write_text(case.label)
@@ -80,13 +81,13 @@ class Outage:
         return False
 
     def rush(self, kinds: list[str]) -> None:
-        """Asks for all operations at once, and returns when half of them are done."""
+        """Start all operations concurrently and return when half of them have completed."""
         cases = [self._prepared(Case(pool, kind, "rush")) for pool, kind in product(self._pools, kinds)]
         for done in islice(as_completed([self._clients.submit(self._act, case) for case in cases]), len(cases) // 2):
             done.result()
 
     def kill(self) -> None:
-        """kill -9 of the daemon. Ceph and containers run on."""
+        """Kill the daemon with SIGKILL. Ceph and the containers keep running."""
         self._server.kill()
 
     def _prepared(self, case: Case) -> Case:
@@ -98,7 +99,7 @@ class Outage:
         case.act(self._server)
         _say(f"done {case.pool} {case.kind} {case.label}")
 
-    # After.
+    # After the outage
 
     def start(self, *, booted: bool) -> None:
         if booted and "ceph" in self._pools:
@@ -106,7 +107,10 @@ class Outage:
         self._server.start().wait_ready(120)
 
     def faults(self, cases: dict[Case, bool]) -> Iterator[str]:
-        """What does not hold, in words. `cases`: whether each was acknowledged. Nothing is left afterwards."""
+        """Yield a message for each violated invariant, deleting all volumes and pools along the way.
+
+        `cases` maps each case to whether it was acknowledged.
+        """
         server = self._server
         yield from (line for line in server.output().splitlines() if "another member has taken over" in line)
         yield from self._on_the_host()
@@ -116,7 +120,8 @@ class Outage:
             if found != case.operation.after and (is_done or found != case.operation.before):
                 yield f"{case}, {'acknowledged' if is_done else 'under way'}, has left {found}"
         for pool in self._pools:
-            server.put(f"{_running(pool)}/state", {"action": "stop", "force": True})  # Refused unless it runs.
+            # Fails unless the container is running.
+            server.put(f"{_running(pool)}/state", {"action": "stop", "force": True})
             for kind in ("create", "volume-create"):
                 Case(pool, kind, "later").act(server)
         self._empty()
@@ -126,9 +131,9 @@ class Outage:
         yield from _lasting(lambda: backends.remains(server))
 
     def close(self) -> None:
-        """Leaves the machine ready for the next outage."""
+        """Clean up the machine for the next outage."""
         self._server.stop()
-        for file in _PLACE.glob("ceph/*.pid"):  # They may be of `before`.
+        for file in _PLACE.glob("ceph/*.pid"):  # The "before" process may have started these.
             os.kill(int(file.read_text()), signal.SIGKILL)
         shutil.rmtree(_PLACE)
 
@@ -153,7 +158,7 @@ def _running(pool: str) -> str:
 
 
 def _lasting(look: Callable[[], Iterable[str]]) -> list[str]:
-    """The faults that are still there after a while: a daemon that is ready goes on removing half volumes."""
+    """Return the problems that persist for a few seconds. A ready daemon may still be removing partial volumes."""
     try:
         within(6, "no faults", lambda: not list(look()))
     except AssertionError:
@@ -162,7 +167,7 @@ def _lasting(look: Callable[[], Iterable[str]]) -> list[str]:
 
 
 def _say(line: str) -> None:
-    """In one piece, whichever thread speaks."""
+    """Print a line atomically from any thread."""
     os.write(1, f"{line}\n".encode())
 
 
@@ -203,7 +208,7 @@ def _begin(outage: Outage, options: argparse.Namespace) -> None:
 
 
 def main() -> int:
-    """0 when all holds."""
+    """Run the command line and return 0 if all invariants hold."""
     options = _options()
     outage = Outage(sorted({case.pool for case in options.only}) or options.pool or list(POOLS))
     if options.part == "after":

@@ -1,4 +1,4 @@
-"""Overlays, and a file system whose owners the kernel cannot map by a mount."""
+"""Overlay mounts, including one that does not support ID-mapped mounts."""
 
 import subprocess
 from collections.abc import Iterator
@@ -13,8 +13,10 @@ from lxdnode.drivers.host import idmap
 
 @contextmanager
 def overlay(folder: Path) -> Iterator[Path]:
-    """One that is mounted below a directory for the block; skips the test where there is none to be had. Daemons that
-    run already do not see it."""
+    """Mount an overlay below `folder` during the block, or skip the test if that fails.
+
+    Daemons that are already running do not see the mount.
+    """
     parts = [folder / name for name in ("lower", "upper", "work", "merged")]
     for part in parts:
         part.mkdir()
@@ -30,9 +32,12 @@ def overlay(folder: Path) -> Iterator[Path]:
 
 @contextmanager
 def unmappable(folder: Path) -> Iterator[Path]:
-    """As `overlay`. Newer kernels can map the owners of one, but not twice: there each id is mapped to itself."""
+    """Mount an overlay that cannot be ID-mapped.
+
+    Newer kernels can ID-map an overlay, but only once, so an identity mapping is applied first.
+    """
     with overlay(folder) as merged, ExitStack() as stack:
-        with suppress(DriverError):  # An older kernel.
+        with suppress(DriverError):  # Older kernels cannot ID-map an overlay at all.
             idmap.mount(merged, merged, (idmap.Entry(True, True, 0, 0, 2**32 - 1),))
             stack.callback(subprocess.run, ["umount", "-l", str(merged)], check=True)
         yield merged

@@ -1,4 +1,4 @@
-"""What tests of storage pools ask of a container on one, whatever its driver."""
+"""Driver-independent container helpers for storage pool tests."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -10,7 +10,7 @@ C1 = "/1.0/containers/c1"
 
 @contextmanager
 def made_on(server: Daemon, name: str, driver: str, config: Mapping[str, str]) -> Iterator[Daemon]:
-    """A server with a pool in a file; all containers are removed with it, and the file must be gone then."""
+    """Create a loop-backed pool. On exit, delete all containers and the pool, and check that its file is gone."""
     server.post("/1.0/storage-pools", {"name": name, "driver": driver, "config": config})
     yield server
     for url in server.get("/1.0/containers"):
@@ -22,29 +22,29 @@ def made_on(server: Daemon, name: str, driver: str, config: Mapping[str, str]) -
 
 
 def create(server: Daemon, pool: str, name: str, fingerprint: str, **root: str) -> None:
-    """A container with its root disk in a pool."""
+    """Create a container with its root disk in `pool`."""
     disk = {"type": "disk", "path": "/", "pool": pool} | root
     source = {"type": "image", "fingerprint": fingerprint}
     server.post("/1.0/containers", {"name": name, "source": source, "devices": {"root": disk}})
 
 
 def start(server: Daemon) -> None:
-    """Starts c1."""
+    """Start c1."""
     server.put(f"{C1}/state", {"action": "start"})
 
 
 def write(server: Daemon, text: str) -> None:
-    """Writes a file into c1."""
+    """Write /root/note in c1."""
     server.ask("POST", f"{C1}/files?path=/root/note", text.encode())
 
 
 def read(server: Daemon, name: str = "c1") -> str:
-    """What that file says in a container."""
+    """Return the content of /root/note in a container."""
     return server.request("GET", f"/1.0/containers/{name}/files?path=/root/note")[2].decode()
 
 
 def put_back_after_a_restart(server: Daemon) -> None:
-    """c1 runs: it is snapshotted, and after a restart of the daemon copied and put back."""
+    """Snapshot the running c1, restart the daemon, and check that copying and restoring work."""
     write(server, "before")
     server.post(f"{C1}/snapshots", {"name": "s1"})
     write(server, "after")

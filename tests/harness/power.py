@@ -1,7 +1,8 @@
-"""A disk of a member's own, which forgets what was not synced when its power is cut, and can be filled.
+"""A loop-backed ext4 disk that loses unsynced writes on a simulated power cut, and can be filled.
 
-An ext4 file system in a loop file: kill -9 alone keeps the page cache, so a power cut is the loop file as it is at that
-moment. Owns mounting and what is lost; refuses to stop the daemon first, which the caller does."""
+SIGKILL alone keeps the page cache, so a power cut is simulated by copying the backing file. The caller must stop the
+daemon first.
+"""
 
 import os
 from contextlib import suppress
@@ -13,7 +14,7 @@ _BLOCK = 1 << 16
 
 
 class Disk:
-    """The disk under `directory`, mounted from DIRECTORY.disk."""
+    """A file system mounted at `directory` from the image DIRECTORY.disk."""
 
     def __init__(self, directory: Path, size: str = "96M") -> None:
         self._directory = directory
@@ -24,27 +25,28 @@ class Disk:
         self._is_filled = False
 
     def make(self) -> None:
-        """An empty one, mounted."""
+        """Create and mount an empty file system."""
         self._directory.mkdir(mode=0o711, parents=True)
         run("truncate", "-s", self._size, str(self._image))
         run("mkfs.ext4", "-q", "-F", "-E", "lazy_itable_init=0", str(self._image))
         self._mount()
 
     def cut_power(self) -> None:
-        """What was not synced is gone. Nothing writes back in the moment of the copy: the commits are far apart."""
+        """Discard unsynced writes. The long ext4 commit interval keeps writeback from racing with the copy."""
         self.freeze()
         self.unmount()
         self.thaw()
 
     def freeze(self) -> None:
-        """Keeps what is on the disk now. It can be written to until it is unmounted: that is lost."""
+        """Save the current on-disk state. Writes made between now and the unmount are lost."""
         run("cp", "--sparse=always", str(self._image), str(self._kept))
 
     def thaw(self) -> None:
-        """Mounts what was kept."""
+        """Mount the saved state."""
         self._kept.rename(self._image)
         self._mount()
-        if not self._is_filled:  # The deletion may be lost. Rejected: to sync it, which keeps the daemon's writes too.
+        # Deleting the ballast may have been lost, but a sync would also persist the daemon's writes.
+        if not self._is_filled:
             self.free()
 
     def _mount(self) -> None:
@@ -55,7 +57,7 @@ class Disk:
         run("umount", "-l", str(self._directory), check=False)
 
     def fill(self) -> None:
-        """Leaves no room."""
+        """Use up all free space."""
         self._is_filled = True
         for size in (_BLOCK, 256):
             with open(self._ballast, "ab", buffering=0) as file, suppress(OSError):
@@ -63,12 +65,15 @@ class Disk:
                     file.write(bytes(size))
 
     def free(self) -> None:
-        """Gives the room back, for good."""
+        """Free the space taken by `fill`, also across power cuts."""
         self._is_filled = False
         self._ballast.unlink(missing_ok=True)
 
     def flip(self, chance: float) -> str:
-        """One bit of a journal or of the newest snapshot is wrong, `chance` of the way through the file; its name."""
+        """Flip a bit in a log segment or the newest snapshot and return the file's name.
+
+        `chance`, between 0 and 1, selects the file and the offset.
+        """
         files = sorted((self._directory / "raft").glob("journal-*[0-9]"))
         files += sorted((self._directory / "raft").glob("snapshot-*[0-9]"))[-1:]
         path = files[int(chance * len(files))]

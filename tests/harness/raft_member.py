@@ -1,7 +1,8 @@
-"""A process that is one raft member over unix sockets: `python -m tests.harness.raft_member NUMBER FOLDER`.
+"""Run one Raft member as a process that communicates over Unix sockets. Arguments: NUMBER FOLDER.
 
-Clients send a line `NAME VALUE` to FOLDER/client-NUMBER and get `committed INDEX`, another outcome or a failure;
-`state` gives the digest and all names. Members greet each other with one byte: their number."""
+A client sends the line `NAME VALUE` to FOLDER/client-NUMBER and receives `committed INDEX`, another outcome or a
+failure. The line `state` returns the digest and all names. Peers identify themselves with their number as one byte.
+"""
 
 import contextlib
 import sys

@@ -1,6 +1,4 @@
-"""Rows of the error tables of the specification: a request, and how it is refused.
-
-Owns what a row is and how it is asked; refuses to know any rows (`tests/cluster/test_refusals_*.py` have them)."""
+"""Table-driven API error cases: a request with its expected status code and message."""
 
 import json
 from collections.abc import Mapping
@@ -12,14 +10,16 @@ import pytest
 from tests.harness.daemons import Daemon
 
 OPERATION = 202
-"""The code of a row whose words are the `err` of an operation."""
+"""The code of a case whose message is the `err` of a failed operation."""
 CONTAINERS = "/1.0/containers"
 
 
 @dataclass(frozen=True)
 class Row:
-    """A request and its refusal: an HTTP code with an error envelope, or `OPERATION`. `...` in `words` stands
-    for any text. `@NAME` in path, body and words stands for what a module calls NAME."""
+    """A request and its expected error. `code` is an HTTP status or `OPERATION`.
+
+    In `words`, the message, `...` matches any text. `@NAME` in the path, body and message is substituted by `check`.
+    """
 
     method: str
     path: str
@@ -29,7 +29,7 @@ class Row:
     headers: Mapping[str, str] = field(default_factory=dict)
 
     def check(self, server: Daemon, names: Mapping[str, str]) -> None:
-        """Asks a server, and compares code and words letter by letter."""
+        """Send the request and assert the exact status code and message."""
         path, words, body = self.path, self.words, self.body
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body)
@@ -52,5 +52,5 @@ class Row:
 
 
 def rows(*table: Row) -> pytest.MarkDecorator:
-    """A test for each row, named after what is asked and refused."""
+    """Parametrize a test with the cases, using each request and message as the test ID."""
     return pytest.mark.parametrize("row", table, ids=lambda row: f"{row.method} {row.path} {row.words}"[:110])

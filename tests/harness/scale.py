@@ -1,4 +1,4 @@
-"""How a simulated cluster does as it grows: what its leader sends and gets, how long an election and a commit take."""
+"""Measure leader traffic, election time and commit latency of a simulated cluster by size."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from lxdnode.raft.snapshots import Limits
 from tests.harness.changes import raise_counter
 from tests.harness.simulation import World
 
-DELAY = (0.0002, 0.0008)  # one way, in seconds: a switched network, with the time that a loop takes
+DELAY = (0.0002, 0.0008)  # One-way delay in seconds: a switched network plus event loop latency.
 SYNC = (0.0004, 0.002)
 MOST_VOTERS = 7
 COMMITS = 50
@@ -19,7 +19,7 @@ COMMITS = 50
 
 @dataclass(frozen=True)
 class Scale:
-    """Figures of one size. Traffic is the leader's, idle, per second; times are in milliseconds of simulated time."""
+    """Results for one cluster size. Traffic is the idle leader's per second; times are simulated milliseconds."""
 
     members: int
     voters: int
@@ -38,7 +38,7 @@ class Scale:
 
 
 def measure(members: int) -> Scale:
-    """A quiet cluster, then writes one after the other through random members, then five leaders killed."""
+    """Measure an idle cluster, then sequential writes through random members, then five leader failovers."""
     voters = min(members - 1 + members % 2, MOST_VOTERS)
     world = World(seed=members, limits=Limits())
     world.delay = DELAY
@@ -80,7 +80,7 @@ def _commit(world: World) -> float:
 
 
 def _election(world: World) -> float:
-    """From the death of the leader to the first commit of the next one."""
+    """Return the milliseconds from killing the leader to the next leader's first commit."""
     leader = world.leader()
     assert leader is not None
     world.kill(leader.number)

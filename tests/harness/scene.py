@@ -1,6 +1,4 @@
-"""What a server and its host have of containers at one moment, in words that are the same at each run.
-
-Owns what is looked at; refuses to say what should be there."""
+"""Capture a server's API and host state as normalized text lines that can be compared between runs."""
 
 import os
 import re
@@ -16,7 +14,7 @@ from tests.harness.daemons import Daemon, processes_of
 from tests.harness.namespaces import run
 
 Scene = Counter[str]
-"""Lines, and how often each of them occurs."""
+"""A multiset of lines that describe the state."""
 
 _RANDOM = (
     (re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}"), "UUID"),
@@ -32,8 +30,13 @@ _GROUPS = Path("/sys/fs/cgroup")
 
 
 def look(server: Daemon, keeper: int, prefix: str) -> Scene:
-    """The scene; `keeper` is a process in the server's mount and network namespaces, and `prefix` how the names of its
-    containers begin, and of nobody else's."""
+    """Capture the state of a server and its host.
+
+    Args:
+        server: The daemon.
+        keeper: PID of a process in the server's mount and network namespaces.
+        prefix: Name prefix that is unique to the server's containers.
+    """
     containers = server.get("/1.0/containers?recursion=2")
     found = [
         *_records(server, containers),
@@ -51,8 +54,10 @@ def look(server: Daemon, keeper: int, prefix: str) -> Scene:
 
 
 def look_below(server: Daemon, keeper: int) -> Scene:
-    """What a server has on its disk alone, and is mounted there; `keeper` as above. Bases of moves are left out: they
-    may be there or not."""
+    """Capture only a server's files, mounts, subvolumes and orphaned volumes.
+
+    Cached parent snapshots of moves are omitted because they are optional.
+    """
     found = [*_files(server.mounted), *_mounts(server.directory, keeper, []), *_all_subvolumes(server)]
     found = [line for line in found if "/images/.base." not in line]
     return Scene(map(_plain, [*found, f"unknown {server.get('/internal/cluster/status')['unknown']}"]))
@@ -65,7 +70,7 @@ def _plain(line: str) -> str:
 
 
 def _records(server: Daemon, containers: list[dict[str, Any]]) -> Iterator[str]:
-    """What the API shows."""
+    """Describe what the API reports."""
     for container in containers:
         name = container["name"]
         for key in ("status", "ephemeral", "stateful", "description", "profiles", "devices"):
@@ -77,22 +82,24 @@ def _records(server: Daemon, containers: list[dict[str, Any]]) -> Iterator[str]:
         yield from (f"{name}: interface {one}" for one in container["state"]["network"] or {})
     for image in server.get("/1.0/images?recursion=1"):
         yield f"image {image['properties']} {[alias['name'] for alias in image['aliases']]}"
-    yield f"operations {server.get('/1.0/operations').get('running')}"  # Those that have ended stay for some seconds.
+    # Finished operations stay listed for a few seconds.
+    yield f"operations {server.get('/1.0/operations').get('running')}"
     yield f"unknown {server.get('/internal/cluster/status')['unknown']}"
 
 
 def _documents(server: Daemon) -> Iterator[str]:
-    """How many documents each table has: names, references and claims among them."""
+    """Count the records in each database table, including names, references and claims."""
     state = recovery.read(server.directory / "raft").state
     for table, groups in state.tables.items():
         # The first backup creates the signing key, which stays even if the backup is rolled back.
         count = sum(len(group.documents) for name, group in groups.items() if name != SECRET_GROUP)
-        if count and table != RECEIPTS.name:  # The last ones stay until the next change that has one.
+        # The latest commit markers stay until the next transaction that writes one.
+        if count and table != RECEIPTS.name:
             yield f"{count} documents in {table}"
 
 
 def _files(directory: Path) -> Iterator[str]:
-    """Names in the state directory, without what is in root file systems, and what a container's last end left."""
+    """List the state directory, without rootfs contents and the files that record a container's last stop."""
     for folder, folders, files in os.walk(directory):
         here = Path(folder)
         links = [name for name in folders if (here / name).is_symlink()]
@@ -108,7 +115,7 @@ def _files(directory: Path) -> Iterator[str]:
 
 
 def _volumes(pool: Path, containers: list[dict[str, Any]]) -> Iterator[str]:
-    """How many files each volume has that does not change by itself, and what its mark says."""
+    """Describe each volume's marker file and, unless its container is running, its size."""
     running = {container["name"] for container in containers if container["status"] != "Stopped"}
     for kind in _VOLUMES:
         for root in (pool / kind).glob("*/rootfs" if kind == "containers" else "*/*/rootfs"):
@@ -119,14 +126,13 @@ def _volumes(pool: Path, containers: list[dict[str, Any]]) -> Iterator[str]:
 
 
 def _sizes(root: Path) -> str:
-    """How many files and bytes, without /etc, where a container that ran a moment may or may not have written what its
-    lease says."""
+    """Count the files and bytes in /bin and /usr. /etc is omitted because the DHCP client may write to it."""
     found = [path for part in ("bin", "usr") for path in (root / part).rglob("*")]
     return f"{len(found)} files, {sum(path.lstat().st_size for path in found if not path.is_dir())} bytes"
 
 
 def _pools(server: Daemon) -> Iterator[str]:
-    """What the API shows of pools and volumes, and what each file system has of subvolumes."""
+    """Describe the pools and volumes in the API and the btrfs subvolumes on disk."""
     for pool in server.get("/1.0/storage-pools?recursion=1"):
         yield f"pool {pool['name']}: {pool['status']} {sorted(pool['config'].items())}"
         for volume in server.get(f"/1.0/storage-pools/{pool['name']}/volumes?recursion=1"):
@@ -141,7 +147,7 @@ def _all_subvolumes(server: Daemon) -> Iterator[str]:
 
 
 def _subvolumes(pool: Path) -> Iterator[str]:
-    """With their limits; none of a pool that is not mounted."""
+    """List a pool's subvolumes with their quotas, or nothing if the pool is not mounted."""
     for line in run("btrfs", "subvolume", "list", str(pool), check=False).splitlines():
         path = line.split(" path ")[1]
         limits = run("btrfs", "qgroup", "show", "-ref", "--raw", str(pool / path), check=False).splitlines()
@@ -156,12 +162,12 @@ def _network(server: Daemon, keeper: int) -> Iterator[str]:
 
 
 def groups(prefix: str) -> list[Path]:
-    """The control groups of containers with names that begin so, in each tree."""
+    """Return the cgroups, in every hierarchy, of containers whose names start with `prefix`."""
     return [*_GROUPS.glob(f"lxd-node.*.{prefix}*"), *_GROUPS.glob(f"*/lxd-node.*.{prefix}*")]
 
 
 def _groups(prefix: str) -> Iterator[str]:
-    """Control groups and limits of all containers that there are, or were."""
+    """Describe the cgroups and limits of the containers, including leaked ones."""
     for path in groups(prefix):
         yield f"group {path.relative_to(_GROUPS)}"
         for limit in _LIMITS if ".payload." in path.name else ():
@@ -170,7 +176,7 @@ def _groups(prefix: str) -> Iterator[str]:
 
 
 def _mounts(directory: Path, keeper: int, containers: list[dict[str, Any]]) -> Iterator[str]:
-    """Mounts on the host below the state directory, loop devices of files there, and mounts inside containers."""
+    """List the mounts and loop files below the state directory, and the mounts inside containers."""
     for point in _points(keeper):
         if point.startswith(f"{directory}/"):
             yield f"mount {point}"
@@ -186,7 +192,7 @@ def _points(pid: int) -> list[str]:
 
 
 def _processes(server: Daemon) -> Iterator[str]:
-    """Those that belong to the server, but the daemon's own and those inside containers."""
+    """List the server's host processes, except the daemon and its fork server."""
     assert server.process is not None
     for pid in processes_of(server.directory):
         try:

@@ -1,6 +1,4 @@
-"""A server that lists one image in simplestreams' way (spec/images.md 8), below a path of its own on a site.
-
-Owns the lists and the files; refuses to serve them (`web.py` does)."""
+"""A simplestreams remote with one image, published under a path of the fake HTTPS server."""
 
 import hashlib
 import json
@@ -11,8 +9,11 @@ from tests.harness import web
 
 
 class Streams:
-    """The server at `url`, whose lists nobody knows yet. `fingerprint`: of the image; `paths`: of its files. `kind`:
-    squashfs, or root.tar.xz; `seed`: another image for each."""
+    """A simplestreams remote at a new `url`, so that no daemon has cached its index.
+
+    `kind` is "squashfs" or "root.tar.xz", and each `seed` gives a different image. `fingerprint` and `paths` identify
+    the image and its files.
+    """
 
     def __init__(self, site: web.Web, path: str, kind: str = "squashfs", seed: int = 1) -> None:
         self.url = site.url + path
@@ -37,7 +38,7 @@ class Streams:
         site.files[f"{path}/streams/v1/images.json"] = json.dumps(listed).encode()
 
     def source(self, **more: str) -> dict[str, str]:
-        """The `source` of a request for the image."""
+        """Return the `source` object of a request for the image."""
         return {"type": "image", "server": self.url, "protocol": "simplestreams", **more}
 
 

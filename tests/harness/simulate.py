@@ -1,5 +1,4 @@
-"""`scripts/simulate`: many seeds of the simulated cluster, a table of the rules that can be switched off, and one of
-how a cluster does as it grows."""
+"""Run the Raft simulation with many seeds, or tabulate its scaling or the effect of disabling safety rules."""
 
 import argparse
 import gc
@@ -12,9 +11,9 @@ from tests.harness.weather import RULES, weather
 
 
 def main() -> int:
-    """0 when every invariant held in every seed, or when a table was asked for."""
+    """Run the command line and return 0 if all invariants held or a table was requested."""
     options = _options()
-    gc.set_threshold(50_000, 20, 100)  # a tenth of the time otherwise
+    gc.set_threshold(50_000, 20, 100)  # Garbage collection otherwise takes a tenth of the time.
     if options.table:
         for rule in RULES:
             _print_bites(rule, options)
@@ -53,7 +52,7 @@ def _run(options: argparse.Namespace) -> int:
     for seed in range(options.first, options.first + options.seeds):
         try:
             world = weather(seed, options.members, options.off, only=options.only)
-        except Exception as error:  # whatever ends a member is a failure of the seed
+        except Exception as error:  # Any exception in a member fails the seed.
             failed.append(seed)
             print(f"seed {seed} failed: {type(error).__name__}: {error}", flush=True)
             continue
@@ -73,7 +72,7 @@ def _print_bites(rule: str, options: argparse.Namespace) -> None:
     for seed in range(options.first, options.first + options.seeds):
         try:
             weather(seed, options.members, [*options.off, rule], only=options.only)
-        except Exception as error:  # any of them shows that the rule is needed
+        except Exception as error:  # Any exception shows that the rule is needed.
             bites[seed] = str(error).partition("\n")[0] or type(error).__name__
     first = next(iter(bites), None)
     example = f"; seed {first}: {bites[first]}" if first is not None else ""

@@ -1,7 +1,8 @@
-"""A cluster of raft drivers in one process: virtual clock, network and disks, all chances from one seed.
+"""Deterministic simulation of a Raft cluster with a virtual clock, network and disks.
 
-Owns the world (time, delays, cuts, power) and the invariants of Raft and of the store, checked at every step; refuses
-to decide which faults come: that is the schedule's (`storm`, or a hand-made test)."""
+All randomness comes from one seed. The Raft and database invariants are checked at every step. Faults are scheduled by
+a `Storm` or by the test.
+"""
 
 import heapq
 import itertools
@@ -37,7 +38,7 @@ SMALL = Limits(
 
 @dataclass(frozen=True)
 class Noise:
-    """What a link does to messages, as chances: lost, delivered twice, overtaken by later ones."""
+    """Probabilities that a link drops, duplicates or reorders a message."""
 
     loss: float = 0.0
     duplicate: float = 0.0
@@ -48,11 +49,14 @@ QUIET = Noise()
 
 
 class Broken(AssertionError):
-    """An invariant of Raft or of the store does not hold. The message names seed, time and members."""
+    """A Raft or database invariant was violated. The message gives the seed, the time and the members' states."""
 
 
 class World:
-    """Time, links and members. `off` switches rules of the guard and of durability off, to show that they bite."""
+    """The simulated clock, links and members.
+
+    `off` names message checks and durability rules to disable, so that tests can show that they are needed.
+    """
 
     def __init__(self, seed: int, limits: Limits = SMALL, off: Collection[str] = ()) -> None:
         self.seed = seed
@@ -64,7 +68,8 @@ class World:
         self.members: dict[int, Member] = {}
         self.links: dict[tuple[int, int], int] = {}  # (lower, higher) -> generation of the link
         self.blocked: set[tuple[int, int]] = set()
-        self._held: dict[tuple[int, int], list[Callable[[], None]]] = {}  # (sender, receiver): what a cut holds up
+        # (sender, receiver) -> deliveries held back by a one-way cut
+        self._held: dict[tuple[int, int], list[Callable[[], None]]] = {}
         self.delay = (0.0005, 0.004)
         self.slow_disk = 0.02
         self.noise = QUIET
@@ -72,17 +77,17 @@ class World:
         self._numbers = itertools.count()
         self._generations = itertools.count(1)
         self._busy_until: dict[tuple[int, int], float] = {}
-        # What must hold.
+        # State for the invariant checks
         self.committed: dict[int, bytes] = {}
         self.leaders: dict[int, int] = {}
         self.acknowledged: dict[str, Outcome] = {}
-        self.marked: set[str] = set()  # transactions that leave their id in table `done`
+        self.marked: set[str] = set()  # Transactions that write their ID to the table "done".
         self.highest = 1
         self.snapshots = self.healed = 0
-        self.installed: dict[int, set[int]] = defaultdict(set)  # the indexes of snapshots that a member took
+        self.installed: dict[int, set[int]] = defaultdict(set)  # Indexes of the snapshots that each member installed.
         self.cluster = CLUSTER
 
-    # Time.
+    # Time
 
     def at(self, when: float, event: Callable[[], None]) -> None:
         heapq.heappush(self._events, (max(when, self.now), next(self._numbers), event))
@@ -91,7 +96,7 @@ class World:
         self.at(self.now + delay, event)
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
-        """Let time pass; with `until`, only up to when that holds, and tell whether it did."""
+        """Advance the clock by `seconds`, or until `until` is true. Return whether it became true."""
         end = self.now + seconds
         while self._events and self._events[0][0] <= end:
             if until is not None and until():
@@ -106,10 +111,10 @@ class World:
             return self.chance.uniform(0.05, 0.6)
         return disk.slowness * self.chance.uniform(0.0002, 0.003)
 
-    # Members and links.
+    # Members and links
 
     def found(self, count: int, voters: int | None = None) -> None:
-        """A cluster of `count` members that all begin with the same configuration and member documents."""
+        """Create `count` members with the same initial configuration and member records."""
         numbers = range(1, count + 1)
         voting = numbers if voters is None else range(1, voters + 1)
         members = Members(tuple(voting), tuple(number for number in numbers if number not in voting))
@@ -119,7 +124,7 @@ class World:
             self.add(number, members, initial)
 
     def lead(self, count: int) -> Member:
-        """Founds a cluster of `count` voters on disks that take no time; who leads it."""
+        """Create a cluster of `count` voters without disk stalls and return its leader."""
         self.slow_disk = 0.0
         self.found(count)
         assert self.run(5, lambda: self.leader() is not None)
@@ -149,14 +154,14 @@ class World:
                 self.members[one].wake()
 
     def _ping(self, pair: tuple[int, int], generation: int) -> None:
-        """What the transport does on links that carry nothing else."""
+        """Send keepalive pings, as the transport does on idle connections."""
         if self.links.get(pair) == generation:
             self.transmit(*pair, {"type": "ping"})
             self.transmit(*pair[::-1], {"type": "ping"})
             self.after(PING, lambda: self._ping(pair, generation))
 
     def break_link(self, a: int, b: int, mend_after: float | None = 0.2) -> None:
-        """What is under way is lost; the link comes back after a while (None: by `heal`)."""
+        """Drop a link and its in-flight messages. It reconnects after `mend_after` seconds or, if None, on `heal`."""
         pair = self._pair(a, b)
         if self.links.pop(pair, None) is not None:
             for one, other in (pair, pair[::-1]):
@@ -173,7 +178,7 @@ class World:
                 self.break_link(a, b, None)
 
     def cut_one_way(self, sender: int, to: int) -> None:
-        """What `sender` says does not get there; what `to` says does, until it finds the link dead."""
+        """Hold back messages from `sender` to `to`. The other direction works until `to` times the link out."""
         self._held.setdefault((sender, to), [])
         generation = self.links.get(self._pair(sender, to))
 
@@ -193,7 +198,7 @@ class World:
             self.link_up(a, b)
 
     def kill(self, number: int, *, power: bool = True) -> None:
-        """The power of a member fails, or its process alone ends, and the page cache stays."""
+        """Cut a member's power or, with `power=False`, kill only its process and keep the page cache."""
         if self.members[number].on:
             for other in self.members:
                 self.break_link(number, other, None)
@@ -202,12 +207,12 @@ class World:
             self.members[number].disk.cut_power()
 
     def start(self, number: int) -> None:
-        """A daemon whose disk fails does not get far: who mends the disk starts it."""
+        """Start a member, unless its disk is failing: it is then started when that fault ends."""
         if not self.members[number].on and not self.members[number].disk.failing:
             self.members[number].start()
 
     def transmit(self, sender: int, to: int, message: Message) -> None:
-        """FIFO on a link, after a random delay, but for what its noise does; a message does not outlive its link."""
+        """Deliver a message after a random delay, in order except for noise. It is lost if its link drops."""
         generation = self.links.get(self._pair(sender, to))
         data = msgspec.msgpack.encode(message)
         for arrival in self._arrivals(sender, to):
@@ -218,7 +223,7 @@ class World:
         arrive() if held is None else held.append(arrive)
 
     def _arrivals(self, sender: int, to: int) -> list[float]:
-        """When a message comes: once, not at all, or twice."""
+        """Return the arrival times of a message: none if it is lost, two if it is duplicated."""
         noise, chance = self.noise, self.chance
         arrival = max(self.now + chance.uniform(*self.delay), self._busy_until.get((sender, to), 0.0))
         if noise is QUIET:
@@ -226,7 +231,7 @@ class World:
             return [arrival]
         if chance.random() < noise.loss:
             return []
-        if chance.random() < noise.reorder:  # it does not hold up those behind it
+        if chance.random() < noise.reorder:  # A delayed message does not block later ones.
             return [arrival + 20 * chance.uniform(*self.delay)]
         self._busy_until[sender, to] = arrival
         again = chance.random() < noise.duplicate
@@ -238,15 +243,15 @@ class World:
             receiver.running.inbox.append((sender, msgspec.msgpack.decode(data)))
             receiver.wake()
 
-    # Clients.
+    # Clients
 
     def leader(self) -> Member | None:
-        """The member that leads the highest term among those that run."""
+        """Return the running leader with the highest term."""
         leading = [member for member in self.members.values() if member.alive and member.running.core.is_leader]
         return max(leading, key=lambda member: member.running.core.term, default=None)
 
     def propose(self, number: int, change: Transaction, patience: float = 5.0) -> Call:
-        """A client of one member; it gives up after `patience`."""
+        """Propose a transaction through a member, with a timeout of `patience` seconds."""
         call = Call(self, number, change)
         driver = self.members[number].running
         waiter = driver.proposals.propose(change, encode(change), call.end)
@@ -255,7 +260,7 @@ class World:
         return call
 
     def commit(self, number: int, change: Transaction, seconds: float = 20.0) -> Outcome:
-        """Propose and wait, again and again until there is an outcome."""
+        """Propose a transaction, retrying until it has an outcome."""
         end = self.now + seconds
         while self.now < end:
             call = self.propose(number, change, 1.0)
@@ -275,7 +280,7 @@ class World:
     def read(self, number: int) -> Read:
         return Read(self, self.members[number])
 
-    # Invariants.
+    # Invariants
 
     def require(self, holds: bool, message: str) -> None:
         if not holds:
@@ -296,7 +301,7 @@ class World:
         return "\n".join(lines)
 
     def watch_applies(self, member: Member) -> None:
-        """State machine safety: whatever is applied at an index is the same everywhere and for ever."""
+        """Check State Machine Safety: every member always applies the same entry at a given index."""
         driver = member.running
         apply = driver.core._apply_entry
 
@@ -320,7 +325,7 @@ class World:
         driver.core.install = installed  # type: ignore[method-assign]
 
     def check(self, member: Member) -> None:
-        """After each step: one leader a term, and a leader has every committed entry."""
+        """Check Election Safety and Leader Completeness after a step."""
         core: Core = member.running.core
         if not core.is_leader or self.leaders.get(core.term) == member.number:
             return
@@ -334,7 +339,7 @@ class World:
                 self.require(complete, f"leader {member.number} of term {core.term} lacks committed entry {index}")
 
     def check_logs(self) -> None:
-        """Log matching: logs with the same term at an index are the same up to there."""
+        """Check Log Matching: logs with the same term at an index are identical up to that index."""
         journals = [member.running.journal for member in self.members.values() if member.alive]
         for one, other in itertools.combinations(journals, 2):
             start, end = max(one.base, other.base) + 1, min(one.last, other.last)
@@ -345,11 +350,12 @@ class World:
                 self.require(not agreed or ours == theirs, f"logs with the same term differ at {ours[1]}")
 
     def mend(self) -> None:
-        """All faults end."""
+        """End all faults."""
         self.slow_disk, self.noise = 0.0, QUIET
         for member in self.members.values():
             if member.disk.failing:
-                self.kill(member.number, power=False)  # it may hear of a failed sync only later, and rightly ends then
+                # It may learn of a failed sync later, and would then rightly exit.
+                self.kill(member.number, power=False)
             member.disk.full = member.disk.failing = False
             member.disk.slowness = 1.0
         for number in self.members:
@@ -357,9 +363,12 @@ class World:
         self.heal()
 
     def settle(self, seconds: float = 30.0, at_rest: Callable[[], bool] = lambda: True) -> None:
-        """All faults end; within `seconds` everybody must be at the same state, with all that was acknowledged.
+        """End all faults and check that the members converge with every acknowledged transaction.
 
-        `at_rest`: whether all who wanted to come or go have done so."""
+        Args:
+            seconds: Timeout of each phase.
+            at_rest: Returns whether all joins and removals have completed.
+        """
         self.mend()
 
         def healed() -> bool:
@@ -367,7 +376,7 @@ class World:
 
         self.require(self.run(seconds, healed), "a member does not get its state from the others")
         self.require(self.run(seconds, at_rest), "a member that comes or goes does not get there")
-        self.run(2.0)  # who was removed meanwhile is told
+        self.run(2.0)  # Let removed members learn of their removal.
         self.require(self.run(seconds, healed), "a member that fell last does not come back")
         numbers = [number for number, member in self.members.items() if self._stays(member)]
         wronged = [number for number in numbers if self.members[number].running.halt.removed]
@@ -390,7 +399,7 @@ class World:
             judgement.check_history(self, self.members[driver.identity.member])
 
     def _stays(self, member: Member) -> bool:
-        """Whether it is a member as far as those know that have a state."""
+        """Return whether the member has not been removed, according to the newest state."""
         states = [other.running.state for other in self.members.values() if other.alive]
         newest = max(states, key=lambda state: state.index, default=State())
         known = membership.members_in(newest).get(member.number)

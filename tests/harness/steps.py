@@ -1,4 +1,4 @@
-"""How long the loop is held: the longest step of any of its tasks, and what makes a server take many at once."""
+"""Measure the longest trio task step, and provide websocket input for flooding a server."""
 
 import math
 import time
@@ -13,16 +13,16 @@ WISH = (
     b"GET /1.0/events HTTP/1.1\r\nHost: l\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
 )
-"""A request for a websocket."""
+"""A websocket upgrade request."""
 EMPTY = b"\x80\0\0\0\0"
-"""What follows the first byte of a frame without data, masked."""
+"""The bytes after the first one of an empty masked websocket frame."""
 
 
 class Steps(trio.abc.Instrument):
-    """`longest`: the CPU time, in seconds, of the longest step so far."""
+    """A trio instrument. `longest` is the CPU time in seconds of the longest task step so far."""
 
     longest = 0.0
-    _begun = math.inf  # It is made within a step.
+    _begun = math.inf  # The instrument is created in the middle of a step.
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         self._begun = time.thread_time()
@@ -33,7 +33,7 @@ class Steps(trio.abc.Instrument):
 
 @contextmanager
 def measured() -> Iterator[Steps]:
-    """The steps of the loop while the block runs."""
+    """Measure task steps during the block."""
     steps = Steps()
     trio.lowlevel.add_instrument(steps)
     try:

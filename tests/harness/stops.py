@@ -1,7 +1,8 @@
-"""Which files of ours a launch passes: `python -m tests.harness.stops` lists them, those first that lead on to others.
+"""List the lxd-node source files that a container launch executes.
 
-With the argument `daemon` it is the daemon, which notes all calls that are made for a client's requests, in whatever
-task or thread. A reader stops at the files that lead on; what the others do their names have to say."""
+Files that call into other files are listed first, because a reader must open those. With the argument `daemon`, this
+runs a daemon that records the calls made for client requests in any task or thread.
+"""
 
 import os
 import signal
@@ -19,13 +20,13 @@ from scripts.busybox import assemble, find_busybox, unified
 from tests.harness.daemons import Cluster, Daemon, within
 
 _NOTES = "STOPS_NOTES"
-"""The variable of the environment that names the file for them: a line for each pair of files, CALLER CALLED."""
+"""Environment variable that names the output file, which has one "CALLER CALLED" line per pair of files."""
 _for_client: ContextVar[bool] = ContextVar("for_client", default=False)
 _calls: set[str] = set()
 
 
 def _file_of(frame: FrameType | None) -> str:
-    """The nearest file of ours in a stack."""
+    """Return the innermost lxd-node source file in a stack."""
     while frame is not None and "/lxdnode/" not in frame.f_code.co_filename:
         frame = frame.f_back
     return frame.f_code.co_filename.rpartition("/lxdnode/")[2] if frame else "-"
@@ -38,7 +39,7 @@ def _note(frame: FrameType, event: str, _argument: Any) -> None:
 
 
 def _write(_number: int, _frame: FrameType | None) -> None:
-    """Writes what was noted since the last time."""
+    """Write the calls recorded since the previous signal."""
     file = Path(os.environ[_NOTES])
     file.with_suffix(".new").write_text("".join(sorted(_calls)))
     file.with_suffix(".new").rename(file)
@@ -49,10 +50,10 @@ def _serve_noting() -> None:
     serve = Server.serve
 
     async def followed(self: Server, *arguments: Any) -> None:
-        _for_client.set(True)  # What is started from here on has it as well.
+        _for_client.set(True)  # Tasks and threads started from here inherit the value.
         await serve(self, *arguments)
 
-    # mypy allows no method to be replaced, which is the point here.
+    # mypy rejects assignments to methods.
     Server.serve = followed  # type: ignore[method-assign, assignment]
     signal.signal(signal.SIGUSR1, _write)
     threading.setprofile(_note)
@@ -61,7 +62,7 @@ def _serve_noting() -> None:
 
 
 def _launch(server: Daemon, notes: Path) -> set[tuple[str, str]]:
-    """(caller, called) of all files that one creation and one start go through."""
+    """Return the (caller, called) file pairs for creating and starting one container."""
     server.post("/1.0/storage-pools", {"name": "default", "driver": "dir"})
     server.post("/1.0/networks", {"name": "lxdbr0", "config": {"ipv4.address": "10.95.0.1/24", "ipv6.address": "none"}})
     nic = {"type": "nic", "nictype": "bridged", "parent": "lxdbr0"}
@@ -69,7 +70,7 @@ def _launch(server: Daemon, notes: Path) -> set[tuple[str, str]]:
         "/1.0/profiles/default", {"devices": {"root": {"type": "disk", "path": "/", "pool": "default"}, "e": nic}}
     )
     image = server.ask("POST", "/1.0/images", unified(assemble(find_busybox())))["metadata"]["fingerprint"]
-    for name in ("first", "second"):  # The first time more is done than once for each.
+    for name in ("first", "second"):  # The first launch includes one-time work.
         notes.unlink(missing_ok=True)
         server.signal(signal.SIGUSR1)
         within(10, "notes", notes.exists)
@@ -82,7 +83,7 @@ def _launch(server: Daemon, notes: Path) -> set[tuple[str, str]]:
 
 
 def main() -> None:
-    """Launches a container and prints the files."""
+    """Launch a container and print the files."""
     with tempfile.TemporaryDirectory(prefix="lxdn-stops-", dir="/tmp") as directory:
         Path(directory).chmod(0o711)
         made = Cluster(Path(directory) / "s", 1, f"st{os.getpid():x}", "10.105.0")

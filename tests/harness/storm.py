@@ -1,4 +1,4 @@
-"""Random schedules for the simulated cluster: clients that write, repeat and read, and faults of every kind."""
+"""Random client workloads and fault schedules for the Raft simulation."""
 
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -16,20 +16,20 @@ FAULTS = (
     *("kill", "kill", "kill_all", "break_link", "break_link", "partition", "cut_one_way"),
     *("unseat", "pause", "disturb", "fill", "slow_disk"),
 )
-"""What a storm chooses from; some come twice as often."""
+"""The faults to choose from. Repeated entries are more likely."""
 
-CLIENT, FAULT = 0.05, 0.3  # seconds between the calls of one client, and between faults, on average
+CLIENT, FAULT = 0.05, 0.3  # Mean seconds between one client's calls, and between faults.
 
 
 @dataclass
 class Storm:
-    """`rage` lets a simulated while pass; everything it does comes from the world's seed."""
+    """Runs clients and injects faults into a simulation, driven entirely by its seed."""
 
     world: World
-    damage: bool = False  # stores are lost
-    failing: bool = False  # syncs fail
-    turnover: Turnover | None = None  # members come and go
-    only: Collection[str] = ()  # of FAULTS; none named: all
+    damage: bool = False  # Corrupt or lose stores.
+    failing: bool = False  # Make syncs fail.
+    turnover: Turnover | None = None  # Join and remove members.
+    only: Collection[str] = ()  # A subset of FAULTS; empty means all.
     retried: list[Transaction] = field(default_factory=list)
     calls: list[Call] = field(default_factory=list)
     over: bool = False
@@ -86,7 +86,7 @@ class Storm:
         self.world.after(self.world.chance.uniform(0.05, 2.5), lambda: self.world.start(number))
 
     def _kill_all(self) -> None:
-        """They come back one by one, and often one of them late."""
+        """Kill all members and restart them at random times, often one of them late."""
         world, chance = self.world, self.world.chance
         power, late = chance.random() < 0.7, chance.choice([0, *world.members])
         for number in list(world.members):
@@ -104,8 +104,10 @@ class Storm:
         self.world.after(self.world.chance.uniform(0.2, 3.0), self.world.heal)
 
     def _unseat(self) -> None:
-        """One leader after the other is cut off as soon as it leads, so that each has entries of its own that no other
-        has. The first, whose disk is slow, may lead again, and then the power of all fails, or nothing more happens."""
+        """Partition each new leader as soon as it is elected, so that their logs diverge.
+
+        The first leader has a slow disk and may be re-elected. Finally, all members are killed or the partition heals.
+        """
         leader = self.world.leader()
         if leader is not None and not self.unseating:
             self.unseating, leader.disk.slowness = True, 100.0
@@ -136,19 +138,19 @@ class Storm:
             self.world.after(self.world.chance.uniform(0.2, 6.0), self.world.heal)
 
     def _slow_disk(self) -> None:
-        """A disk takes a hundred times as long, also for snapshots: longer than an election, more often than not."""
+        """Slow a disk down 30 to 300 times, so that writes and snapshots usually outlast an election."""
         disk = self.world.members[self._number()].disk
         disk.slowness = self.world.chance.choice((30.0, 100.0, 300.0))
         self.world.after(self.world.chance.uniform(0.5, 6.0), lambda: setattr(disk, "slowness", 1.0))
 
     def _fill(self) -> None:
-        """No room on a disk, for a while."""
+        """Fill a disk temporarily."""
         disk = self.world.members[self._number()].disk
         disk.full, disk.copies = True, self.world.chance.random() < 0.5
         self.world.after(self.world.chance.uniform(0.2, 3.0), lambda: setattr(disk, "full", False))
 
     def _fail_syncs(self) -> None:
-        """Of some, for a while; then their processes end, most of them with their power."""
+        """Make syncs fail on some members for a while, then restart them, usually with a power loss."""
         world = self.world
         for number in world.chance.sample(list(world.members), world.chance.randint(1, len(world.members))):
             if world.members[number].alive and world.members[number].healing is None:
@@ -161,7 +163,7 @@ class Storm:
         self.world.start(number)
 
     def _damage(self) -> None:
-        """Of one member at a time: what a majority has lost, nobody can bring back."""
+        """Corrupt or lose one member's store, only while all are healthy: a majority's loss is unrecoverable."""
         world = self.world
         number = self._number()
         if not world.members[number].on or not all(self._is_whole(member) for member in world.members.values()):
@@ -172,7 +174,7 @@ class Storm:
         world.after(world.chance.uniform(0.05, 1.5), lambda: world.start(number))
 
     def _is_whole(self, member: Member) -> bool:
-        """Whether neither this member nor, as far as it knows, another is on its way back."""
+        """Return whether neither this member nor, as far as it knows, any other is resyncing."""
         if member.flipped or member.healing:
             return False
         if not member.alive or member.running.halt.removed:
@@ -191,7 +193,7 @@ class Storm:
             self.turnover.leave(self._number())
 
     def _disturb(self) -> None:
-        """Links lose, double and reorder for a while."""
+        """Make links drop, duplicate and reorder messages for a while."""
         chance = self.world.chance
         noise = Noise(chance.uniform(0, 0.2), chance.uniform(0, 0.2), chance.uniform(0, 0.2))
         self.world.noise = noise

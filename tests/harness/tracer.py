@@ -1,6 +1,7 @@
-"""Root inside a container who seizes each process as soon as it is there, and says what it was.
+"""Attack script that races to ptrace each new process in a container and prints its executable.
 
-Run in the user and pid namespaces of a container for some seconds. Owns the race; refuses to use what it gets."""
+Run it as container root in the container's user and PID namespaces, with the duration in seconds as its argument.
+"""
 
 import ctypes
 import os
@@ -15,13 +16,13 @@ _libc.ptrace.argtypes = [ctypes.c_long] * 4
 
 
 def _last() -> int:
-    """The pid that was given last in this namespace."""
+    """Return the most recently allocated PID in this namespace."""
     with open("/proc/loadavg") as file:
         return int(file.read().split()[-1])
 
 
 def main(seconds: float) -> None:
-    """Prints the program of each process that it could seize."""
+    """Print the executable of each process that could be attached to within `seconds`."""
     _libc.unshare(_CLONE_NEWNS)
     _libc.mount(None, b"/", None, _MS_REC | _MS_PRIVATE, None)
     assert _libc.mount(b"proc", b"/proc", b"proc", 0, None) == 0

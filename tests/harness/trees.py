@@ -1,6 +1,4 @@
-"""Trees of files to the last bit, as the container sees them that they belong to: odd ones, and what a copy has lost.
-
-Owns what is compared; refuses to know how the copy was made."""
+"""Create file trees with unusual metadata and compare copies exactly, as seen from inside a container."""
 
 import hashlib
 import os
@@ -14,17 +12,19 @@ from pathlib import Path
 from lxdnode.drivers.host.idmap import Entry, IdMap, mount, unmount
 
 Tree = dict[str, dict[str, object]]
-"""What there is to know of each file, by its path."""
+"""The properties of each file, by relative path."""
 _CAPABILITY, _ACL, _DEFAULT_ACL = "security.capability", "system.posix_acl_access", "system.posix_acl_default"
 _MOMENT = 1_234_567_890_123_456_789
-"""A time of modification, in nanoseconds."""
+"""A fixed mtime in nanoseconds."""
 _NOBODY = 0xFFFFFFFF
 
 
 @contextmanager
 def seen_by(path: Path, idmap: IdMap) -> Iterator[Path]:
-    """The files below `path`, whose owners on the disk are those of a map, with the owners that the container sees; the
-    kernel translates those in capabilities and ACLs as well."""
+    """Mount a shifted tree with the inverse of `idmap`, to show the ownership that the container sees.
+
+    The kernel also translates the IDs in capabilities and ACLs.
+    """
     inward = tuple(Entry(one.Isuid, one.Isgid, one.Nsid, one.Hostid, one.Maprange) for one in idmap)
     target = Path(tempfile.mkdtemp(prefix="lxd-node-seen-"))
     mount(path, target, inward)
@@ -35,7 +35,7 @@ def seen_by(path: Path, idmap: IdMap) -> Iterator[Path]:
 
 
 def plant(folder: Path) -> None:
-    """Makes files of every kind that a container may have."""
+    """Create files of every kind that a container may have."""
     folder.mkdir()
     for name, owner, mode in [("own", 1000, 0o640), ("setuid", 0, 0o4755), ("setgid", 7, 0o2755), ("raw", 65533, 0)]:
         (folder / name).write_text(name)
@@ -60,13 +60,13 @@ def plant(folder: Path) -> None:
 
 
 def _acl() -> bytes:
-    """User 1234 reads, as the owning group does; others do not."""
+    """Return an ACL that lets user 1234 and the owning group read, but not others."""
     entries = ((1, 6, _NOBODY), (2, 4, 1234), (4, 4, _NOBODY), (16, 4, _NOBODY), (32, 0, _NOBODY))
     return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
 
 
 def describe(root: Path) -> Tree:
-    """All files below `root`, and itself; hard links as files of their own, which LXD's migration makes of them."""
+    """Describe `root` and every file below it. Hard links are not tracked: LXD's migration breaks them."""
     found = {".": _facts(str(root))}
     for folder, folders, files in os.walk(root):
         paths = [f"{folder}/{name}" for name in (*folders, *files)]
@@ -76,7 +76,7 @@ def describe(root: Path) -> Tree:
 
 def _facts(path: str) -> dict[str, object]:
     status = os.lstat(path)
-    # The owner may be none of the map's: then nobody reads it.
+    # A file with an unmapped owner may be unreadable.
     is_readable = not stat.S_ISLNK(status.st_mode) and os.access(path, os.R_OK)
     names = os.listxattr(path) if is_readable else []
     attributes = {name: os.getxattr(path, name) for name in names}
@@ -103,13 +103,13 @@ def _content(path: str, status: os.stat_result) -> object:
 
 
 def _data(path: str, size: int) -> list[tuple[int, int]]:
-    """Where a file is no hole."""
+    """Return the data extents of a possibly sparse file."""
     found, end = [], 0
     with open(path, "rb") as file:
         while end < size:
             try:
                 start = os.lseek(file.fileno(), end, os.SEEK_DATA)
-            except OSError:  # ENXIO: nothing but a hole is left.
+            except OSError:  # ENXIO: only a hole remains.
                 break
             end = os.lseek(file.fileno(), start, os.SEEK_HOLE)
             found.append((start, end))
@@ -117,7 +117,7 @@ def _data(path: str, size: int) -> list[tuple[int, int]]:
 
 
 def lost(one: Tree, other: Tree) -> str:
-    """In what a copy differs, with an example of each; "" when it is equal."""
+    """Return the properties in which two trees differ, each with an example path, or "" if they are equal."""
     odd = {f"{len(one.keys() ^ other.keys())} files": min(one.keys() ^ other.keys(), default="")}
     for name in one.keys() & other.keys():
         odd |= {fact: name for fact, value in one[name].items() if value != other[name][fact]}

@@ -1,6 +1,4 @@
-"""What the node does about members, in the simulated cluster: the leader keeps the votes, servers join and leave.
-
-Owns the steps of each, which faults may cut short: they are tried again. Refuses to know when a storm wants one."""
+"""Simulate the daemon's voter management, joins and removals. Interrupted steps are retried."""
 
 from lxdnode.raft import membership
 from lxdnode.raft.membership import HandOver, VoteChange, plan
@@ -13,7 +11,7 @@ LOOK = 0.5
 
 
 def put_member(member: Member, number: int, phase: str, voter: bool) -> None:
-    """Propose a member's document in place of the one that `member` knows."""
+    """Propose a member record that replaces the revision known to `member`."""
     state = member.running.state
     known = state.get(membership.TABLE, "", str(number))
     expects = (Expect(membership.TABLE, "", str(number), known.revision if known else 0),)
@@ -22,7 +20,7 @@ def put_member(member: Member, number: int, phase: str, voter: bool) -> None:
 
 
 def commit_member(world: World, number: int, *, phase: str = "member", voter: bool = False) -> None:
-    """Has the leader write a member's document, and waits until that is committed."""
+    """Write a member record through the leader and wait for the commit."""
     leader = world.leader()
     assert leader is not None
     put = member_put(number, voter=voter, phase=phase)
@@ -31,7 +29,7 @@ def commit_member(world: World, number: int, *, phase: str = "member", voter: bo
 
 
 class Turnover:
-    """Looks every half second, until the world's end."""
+    """Reconciles voters and pending joins and removals every half second of the simulation."""
 
     def __init__(self, world: World, max_voters: int = 3) -> None:
         self._world = world
@@ -40,12 +38,12 @@ class Turnover:
         self._look()
 
     def join(self) -> None:
-        """Let another server join."""
+        """Request that a new server joins."""
         number = max(self._world.members) + 1
         self.wanted.setdefault(number, "join")
 
     def leave(self, number: int) -> None:
-        """Take a member out, unless too few would stay."""
+        """Request a member's removal. The request is dropped if too few members would remain."""
         self.wanted.setdefault(number, "leave")
 
     def _look(self) -> None:

@@ -1,7 +1,8 @@
-"""Programs of other versions, to run beside the current one: the last release, and a next one.
+"""Source trees of the last release and of a simulated next release, for mixed-version tests.
 
-Owns where their source comes from; refuses to install anything: a daemon runs one by PYTHONPATH, with the libraries of
-the tests. A release that needs others must bring a virtual environment of its own here."""
+Nothing is installed: a daemon runs a tree through PYTHONPATH with the test environment's libraries. A release with
+other dependencies would need its own virtual environment.
+"""
 
 import shutil
 import subprocess
@@ -12,17 +13,17 @@ from lxdnode.raft.transaction import LEVEL
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASE = "9bffce59479304975693f2a58e79fa33670b792d"
-"""The commit of the last release. An id, since tags do not come with every clone."""
+"""The commit ID of the last release. Not every clone has the tags."""
 NEXT_LEVEL, NEXT_VERSION = LEVEL + 1, "9.9.0"
 _PACKAGES = ("api", "drivers", "node", "raft", "src")
 
 
 class NotInThisClone(Exception):
-    """The history does not reach back to the commit."""
+    """The clone's history does not include the release commit."""
 
 
 def release(target: Path) -> Path:
-    """Unpacks the last release into `target`, which must not exist."""
+    """Extract the last release into `target`, which must not exist."""
     packed = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, *_PACKAGES], capture_output=True)
     if packed.returncode:
         raise NotInThisClone(f"{RELEASE[:7]} cannot be had: {packed.stderr.decode().strip()}")
@@ -32,8 +33,7 @@ def release(target: Path) -> Path:
 
 
 def next_release(target: Path) -> Path:
-    """A copy of the current program that knows one level more, and writes what this one does not know: a field and a
-    nested field in profiles and members, and a table."""
+    """Copy the current source into `target` with a higher schema version, a new profile field and a new table."""
     for package in _PACKAGES:
         shutil.copytree(ROOT / package, target / package, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     _edit(target / "raft/transaction.py", f"\nLEVEL = {LEVEL}\n", f"\nLEVEL = {NEXT_LEVEL}\n")

@@ -1,6 +1,4 @@
-"""One seed as a schedule for the simulated cluster: how many members, which faults, and what must hold in the end.
-
-Owns which kinds of storm there are and the names of the rules that can be switched off; refuses to print."""
+"""Derive a Raft simulation scenario from a seed: the cluster size, the faults and the final checks."""
 
 from collections.abc import Collection
 from contextlib import ExitStack
@@ -14,7 +12,7 @@ from tests.harness.turnover import Turnover
 
 MOST_VOTERS = 7
 SECONDS = 7.0
-CHUNK = 1024  # bytes: a snapshot comes in so many pieces that it takes longer than an election
+CHUNK = 1024  # Bytes. Small enough that a snapshot transfer outlasts an election.
 
 _OTHERS = ("pre_vote", "aligned", "votes_are_durable", "acks_are_durable", "answer_what_was_compared")
 _MORE = ("own_entries_are_durable", "reads_are_confirmed", "lost_votes_are_demoted", "starts_hear_the_others")
@@ -22,7 +20,7 @@ _COMMITS = ("own_terms_commit", "commit_what_was_compared", "removals_are_commit
 _SNAPSHOTS = ("who_lacks_the_log_answers", "transfers_go_on", "the_log_waits")
 _DISKS = ("failed_syncs_end", "full_disks_refuse", "starts_renew", "torn_ends_are_cut", "holes_are_torn")
 RULES = (*guard.NAMES, *_OTHERS, *_MORE, *_COMMITS, *_SNAPSHOTS, *_DISKS)
-"""What `off` may name."""
+"""The names of the safety rules that `off` can disable."""
 
 
 def weather(
@@ -33,10 +31,15 @@ def weather(
     only: Collection[str] = (),
     simple: bool = False,
 ) -> World:
-    """Lets a storm rage, and come to rest: raises Broken, or Diverged, when something does not hold.
+    """Run the scenario of a seed and check that the cluster recovers.
 
-    A third of the seeds loses stores, a third lets members come and go as well (`simple` leaves both out); in a tenth
-    syncs fail. `only`: of all faults of a storm, these."""
+    Unless `simple` is set, a third of the seeds lose stores and another third also change the membership. In a tenth,
+    syncs fail. `only` restricts the kinds of fault.
+
+    Raises:
+        Broken: An invariant was violated.
+        Diverged: A member's state diverged.
+    """
     with ExitStack() as stack:
         stack.enter_context(patch.object(transfer, "CHUNK", CHUNK))
         if "holes_are_torn" in off:
@@ -63,10 +66,12 @@ def _weather(world: World, members: int | None, only: Collection[str], simple: b
 
 
 def _lean_on_one(world: World) -> None:
-    """As many voters are gone as can be spared, and one of the others comes back from long away with a slow disk:
-    its snapshot takes longer than an election, and nothing can be committed before."""
+    """Make the quorum depend on a lagging voter with a slow disk.
+
+    Its snapshot transfer outlasts an election, and nothing can be committed until it completes.
+    """
     world.mend()
-    world.run(4.0)  # what the storm has begun comes to its end
+    world.run(4.0)  # Let the faults in progress end.
     world.require(world.run(20.0, lambda: world.leader() is not None), "nobody leads")
     leader = world.leader()
     assert leader is not None

@@ -1,6 +1,4 @@
-"""A server of plain files over TLS in the namespace of a host, which can break off, or wait, in the middle of one.
-
-Owns its socket and threads; refuses to know what the files are."""
+"""An HTTPS file server in a host's network namespace that can truncate or stall responses."""
 
 import ssl
 import threading
@@ -17,8 +15,16 @@ from tests.harness.namespaces import Host
 
 
 class Web:
-    """What is served: `files` by path, with `headers`; `moved`: where a path leads to. `cut`: paths whose answers end
-    in the middle; `held`: those that stop there until `release`. `asked`: the requests so far, `METHOD PATH`."""
+    """The content and behaviour of the server.
+
+    Attributes:
+        files: Content by path.
+        headers: Extra response headers by path.
+        moved: Redirect targets by path.
+        cut: Paths whose responses are truncated halfway.
+        held: Paths whose responses stall halfway until `release`.
+        asked: The requests received, as "METHOD PATH".
+    """
 
     def __init__(self, url: str, pair: KeyPair) -> None:
         self.url = url
@@ -32,13 +38,13 @@ class Web:
         self.gate = threading.Event()
 
     def release(self) -> None:
-        """Lets all that is held go on."""
+        """Resume all stalled responses."""
         self.gate.set()
 
 
 @contextmanager
 def serve(host: Host, directory: Path, port: int = 8444) -> Iterator[Web]:
-    """A server at https://HOST:PORT; its certificate is in `directory`/web.crt, and good for those who trust that."""
+    """Run a server at https://HOST:PORT, with its self-signed certificate in `directory`/web.crt."""
     pair = make([host.address])
     directory.mkdir(exist_ok=True)
     save(directory, "web", pair)
@@ -59,8 +65,10 @@ def serve(host: Host, directory: Path, port: int = 8444) -> Iterator[Web]:
 
 
 def bind(host: Host, port: int, handler: type[BaseHTTPRequestHandler]) -> ThreadingHTTPServer:
-    """A server in the namespace of a host. A socket stays in the one in which it was made: a thread enters that, and
-    ends."""
+    """Bind an HTTP server in a host's network namespace.
+
+    A socket stays in the namespace in which it was created, so only a short-lived thread has to enter it.
+    """
     made: list[ThreadingHTTPServer] = []
 
     def enter() -> None:
@@ -77,7 +85,7 @@ class _Server(ThreadingHTTPServer):
     daemon_threads = True
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Nothing: clients break off on purpose."""
+        """Ignore errors: clients disconnect on purpose."""
 
 
 def _handler(web: Web) -> type[BaseHTTPRequestHandler]:

@@ -1,4 +1,4 @@
-"""The addresses that NICs with an IP filter are given."""
+"""Address allocation for NICs with IP filtering."""
 
 import pytest
 
@@ -40,13 +40,13 @@ def world() -> World:
         (IPV6 | {"ipv6.dhcp.stateful": "true"}, ("none", "fd42::2")),
     ],
 )
-def test_addresses_follow_the_network(world: World, config: dict[str, str], addresses: tuple[str, str]) -> None:
+def test_allocation_follows_network_config(world: World, config: dict[str, str], addresses: tuple[str, str]) -> None:
     assert allocate(world, config) == addresses
     world.do(lambda draft: rules.forget(draft, "c1"))
     assert not world.left()
 
 
-def test_an_address_is_replaced_only_when_it_has_become_unusable(world: World) -> None:
+def test_address_is_replaced_only_when_unusable(world: World) -> None:
     own, foreign = Lease("c1", MAC, "10.0.0.7", "dynamic"), Lease("c2", "00:16:3e:00:00:02", "10.0.0.7", "dynamic")
     assert allocate(world, IPV4, own)[0] == "10.0.0.7"
     assert allocate(world, IPV4)[0] == "10.0.0.7"
@@ -55,7 +55,7 @@ def test_an_address_is_replaced_only_when_it_has_become_unusable(world: World) -
     assert allocate(world, {"ipv4.address": "10.1.0.1/24"}, in_use=True)[0] == "10.1.0.2"
 
 
-def test_a_full_range_is_an_error(world: World) -> None:
+def test_exhausted_dhcp_range_is_an_error(world: World) -> None:
     world.create("c2", devices={"eth0": NIC | {"ipv4.address": "10.0.0.2"}})
     with pytest.raises(DriverError, match='network "br0": its DHCP ranges are full'):
         allocate(world, {"ipv4.address": "10.0.0.1/30"})
@@ -69,6 +69,6 @@ def test_a_full_range_is_an_error(world: World) -> None:
         (FILTERED | {"network": "", "nictype": "macvlan", "parent": "eth0"}, '"security.ipv4_filtering" has no effect'),
     ],
 )
-def test_a_filter_that_cannot_work_is_refused(world: World, nic: dict[str, str], message: str) -> None:
+def test_invalid_ip_filtering_config_is_rejected(world: World, nic: dict[str, str], message: str) -> None:
     with pytest.raises(NodeError, match=message):
         world.update("c1", devices={"eth0": nic})

@@ -1,4 +1,4 @@
-"""JSON bodies as Go reads them: null is absent, whatever the shape around it."""
+"""Request body reading and decoding. As in Go, a JSON null means that the field is absent."""
 
 from typing import Any
 
@@ -41,20 +41,20 @@ WHOLE = {
 }
 
 
-async def test_whole_bodies() -> None:
+async def test_complete_body_round_trips() -> None:
     read = await decode(msgspec.json.encode(WHOLE), Outer)
     assert msgspec.to_builtins(read) == WHOLE
 
 
 @settings(deadline=None)
 @given(st.sets(st.sampled_from(sorted(WHOLE))))
-async def test_any_field_may_be_null(nulls: set[str]) -> None:
+async def test_null_field_is_treated_as_absent(nulls: set[str]) -> None:
     body = {name: None if name in nulls else value for name, value in WHOLE.items()}
     absent = {name: value for name, value in WHOLE.items() if name not in nulls}
     assert await decode(msgspec.json.encode(body), Outer) == msgspec.convert(absent, Outer)
 
 
-async def test_nulls_inside() -> None:
+async def test_nested_nulls_become_defaults() -> None:
     body = {"many": [{"name": None}], "named": {"a": {"number": None}}, "maybe": {"name": None}, "texts": {"a": None}}
     read = await decode(msgspec.json.encode(body), Outer)
     assert read == Outer(many=[Inner()], named={"a": Inner()}, maybe=Inner(), texts={"a": ""})
@@ -68,19 +68,19 @@ async def test_nulls_inside() -> None:
         *(b'{"text": null, "flag": x}', b'{"text": null, "renamed": "\\ud800x"}', b'{"text": null, "renamed": "\xff"}'),
     ],
 )
-async def test_what_does_not_fit_is_refused(body: bytes) -> None:
+async def test_invalid_body_is_rejected(body: bytes) -> None:
     with pytest.raises(Invalid):
         await decode(body, Outer)
 
 
-def test_forms_and_json_are_told_apart() -> None:
+def test_form_is_distinguished_from_json() -> None:
     assert form(b'  {"a": 1}') is None
     assert form(b"a=1&a=2&b=%20") == {"a": "1", "b": " "}
     assert form(b"") == {}
 
 
 @pytest.mark.parametrize("file", [b"100%", b"&" * 200, b"PATH=" + b"/bin:" * 1000, b"%" * 60_000])
-def test_a_file_that_curl_calls_a_form_is_none(file: bytes) -> None:
+def test_file_content_is_not_parsed_as_form(file: bytes) -> None:
     assert form(file) is None
 
 
@@ -94,14 +94,14 @@ def body_of(*chunks: bytes, length: int | None = None, complete: bool = True) ->
     return Body(receive, length)
 
 
-async def test_a_body_is_read_once_and_kept() -> None:
+async def test_body_is_read_once_and_cached() -> None:
     body = body_of(b"ab", b"cd")
     assert await body.read(10) == await body.read(10) == b"abcd"
     assert (body.kept, body.started) == (b"abcd", False)
     assert [chunk async for chunk in body] == [b"abcd"]
 
 
-async def test_a_stream_can_be_left_in_the_middle() -> None:
+async def test_body_stream_can_be_abandoned() -> None:
     body = body_of(b"ab", b"cd")
     async for chunk in body:
         assert chunk == b"ab"
@@ -109,13 +109,13 @@ async def test_a_stream_can_be_left_in_the_middle() -> None:
     assert (body.started, body.kept) == (True, None)
 
 
-async def test_limits_hold_with_and_without_a_length() -> None:
+async def test_size_limit_applies_with_and_without_content_length() -> None:
     with pytest.raises(TooLarge, match="11 bytes"):
         await body_of(length=11).read(10)
     with pytest.raises(TooLarge, match="more than 10"):
         await body_of(b"123456", b"123456").read(10)
 
 
-async def test_a_body_that_ends_early_is_an_error() -> None:
+async def test_truncated_body_is_an_error() -> None:
     with pytest.raises(ClientGone):
         await body_of(b"ab", complete=False).read(10)

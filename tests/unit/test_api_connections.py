@@ -1,4 +1,4 @@
-"""Connections: what clients may do to them, how they end, and how many requests are worked on at a time."""
+"""HTTP connection handling: streaming, malformed input, disconnects, draining and concurrency limits."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -60,7 +60,7 @@ ROUTES = routes_of(a=count_bytes, b=send_bytes, c=wait_long, d=work, e=work_for_
 
 
 def watch(site: Site) -> list[str]:
-    """What the handlers of this file note."""
+    """Attach a gate and an event list for the test handlers to the node, and return the list."""
     site.node.seen = []  # type: ignore[attr-defined]
     site.node.gate = trio.Event()  # type: ignore[attr-defined]
     return site.node.seen  # type: ignore[attr-defined,no-any-return]
@@ -83,18 +83,18 @@ async def test_bodies_stream_both_ways_on_one_connection(tmp_path: Path, over: s
 
 
 async def _trusted(site: Site) -> Client:
-    """A connection of a client that the member trusts: here, one with the member's own key."""
+    """Open a trusted TLS connection, using the member's own key."""
     return await site.dial(site.node.own)
 
 
-async def test_curl_calls_files_forms_and_they_stream_all_the_same(tmp_path: Path) -> None:
+async def test_upload_with_form_content_type_is_streamed(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         for size in (10, 100_000, 5 * MIB):
             form = {"Content-Type": "application/x-www-form-urlencoded"}
             assert (await site.ask("POST", "/up", b"=" * size, form)).metadata == size
 
 
-async def test_a_slow_handler_holds_its_client_back(tmp_path: Path) -> None:
+async def test_slow_handler_applies_backpressure(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         watch(site)
         client = await site.connect()
@@ -106,13 +106,13 @@ async def test_a_slow_handler_holds_its_client_back(tmp_path: Path) -> None:
             while sent < size:
                 await client.stream.send_all(b"x" * 65536)
                 sent += 65536
-        # Only what the kernel's socket buffers take: nobody reads a body that the handler does not ask for.
+        # Only the socket buffers fill up, because a body is not read until the handler requests it.
         assert sent < 4 * MIB
         site.node.gate.set()  # type: ignore[attr-defined]
         assert (await client.answer()).status == 200
 
 
-async def test_a_body_that_nobody_wanted_does_not_end_the_connection(tmp_path: Path) -> None:
+async def test_unread_body_does_not_close_connection(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         client = await site.connect()
         for _ in range(3):
@@ -120,7 +120,7 @@ async def test_a_body_that_nobody_wanted_does_not_end_the_connection(tmp_path: P
         assert (await client.ask("POST", "/nothing", b"x" * MIB)).status == 404
 
 
-async def test_a_client_that_waits_for_100_continue_gets_it_when_its_body_is_wanted(tmp_path: Path) -> None:
+async def test_continue_response_is_sent_only_when_body_is_read(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         for target, wanted in (("/up", True), ("/nothing", False)):
             client = await site.connect()
@@ -135,7 +135,7 @@ async def test_a_client_that_waits_for_100_continue_gets_it_when_its_body_is_wan
                 assert first.status_code == 404
 
 
-async def test_a_wait_ends_with_its_client(tmp_path: Path) -> None:
+async def test_long_poll_is_cancelled_on_disconnect(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         seen = watch(site)
         client = await site.connect()
@@ -145,7 +145,7 @@ async def test_a_wait_ends_with_its_client(tmp_path: Path) -> None:
         await within(2, lambda: seen == ["began", "ended"])
 
 
-async def test_a_change_goes_on_without_its_client(tmp_path: Path) -> None:
+async def test_write_request_completes_after_disconnect(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         seen = watch(site)
         client = await site.connect()
@@ -156,7 +156,7 @@ async def test_a_change_goes_on_without_its_client(tmp_path: Path) -> None:
         await within(2, lambda: not site.server.busy)
 
 
-async def test_at_most_32_requests_are_in_work_and_members_have_slots_of_their_own(tmp_path: Path) -> None:
+async def test_concurrency_limit_is_32_with_separate_slots_for_members(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site, trio.open_nursery() as nursery:
         seen = watch(site)
         for _ in range(40):
@@ -171,7 +171,7 @@ async def test_at_most_32_requests_are_in_work_and_members_have_slots_of_their_o
         assert (await member.answer()).status == 200
 
 
-async def test_strangers_with_half_a_body_do_not_hold_up_others(tmp_path: Path) -> None:
+async def test_stalled_untrusted_uploads_do_not_block_other_clients(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         for _ in range(12):
             stranger = await site.dial()
@@ -181,8 +181,7 @@ async def test_strangers_with_half_a_body_do_not_hold_up_others(tmp_path: Path) 
             assert (await site.ask("POST", "/guest", {})).status == 200
 
 
-async def test_strangers_who_ask_at_once_do_not_hold_up_others(tmp_path: Path) -> None:
-    """Each sends several requests in one packet."""
+async def test_pipelined_untrusted_requests_do_not_block_event_loop(tmp_path: Path) -> None:
     count, request = 8, b"GET /none HTTP/1.1\r\nHost: l\r\n" + b"x-some: y\r\n" * 95 + b"\r\n"
 
     async def hear(stranger: Client) -> None:
@@ -195,13 +194,13 @@ async def test_strangers_who_ask_at_once_do_not_hold_up_others(tmp_path: Path) -
         async with trio.open_nursery() as sending:
             for one in strangers:
                 sending.start_soon(one.stream.send_all, request * count)
-        await trio.sleep(0.1)  # All of it is read then, and little is answered.
+        await trio.sleep(0.1)  # By now all requests are read, but few are answered.
         async with loop_runs(0.22), trio.open_nursery() as hearing:
             for one in strangers:
                 hearing.start_soon(hear, one)
 
 
-async def test_what_is_no_http_is_refused_in_json(tmp_path: Path) -> None:
+async def test_malformed_http_gets_json_error(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         for garbage in (b"\x16\x03\x01\x02\x00\x01\r\n\r\n", b"GET /\r\n\r\n", b"GET / HTTP/1.1\r\nbad header\r\n\r\n"):
             client = await site.connect()
@@ -212,7 +211,7 @@ async def test_what_is_no_http_is_refused_in_json(tmp_path: Path) -> None:
             assert data.startswith(b"HTTP/1.1 400") and b'"error_code":400' in data
 
 
-async def test_a_malformed_body_is_the_fault_of_its_client(tmp_path: Path) -> None:
+async def test_malformed_chunked_body_gets_400(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         client = await site.connect()
         await client.stream.send_all(b"POST /up HTTP/1.1\r\nhost: l\r\ntransfer-encoding: chunked\r\n\r\nzz\r\n")
@@ -221,7 +220,7 @@ async def test_a_malformed_body_is_the_fault_of_its_client(tmp_path: Path) -> No
         assert await client.stream.receive_some(1) == b""
 
 
-async def test_a_client_that_goes_in_the_middle_of_its_body_leaves_nothing_behind(tmp_path: Path) -> None:
+async def test_disconnect_during_upload_ends_request(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         client = await site.connect()
         head = h11.Request(method="POST", target="/up", headers=[("host", "l"), ("content-length", "10")])
@@ -231,14 +230,14 @@ async def test_a_client_that_goes_in_the_middle_of_its_body_leaves_nothing_behin
         await within(2, lambda: not site.server.busy)
 
 
-async def test_headers_without_end_are_refused(tmp_path: Path) -> None:
+async def test_unterminated_headers_get_431(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         client = await site.connect()
         await client.stream.send_all(b"GET / HTTP/1.1\r\nx: " + b"y" * 100_000)
         assert b" 431 " in await client.stream.receive_some(65536)
 
 
-async def test_connections_without_a_request_end_after_a_while(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connections_time_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "KEEP_ALIVE", 0.3)
     async with alone(tmp_path, ROUTES) as site:
         seen = watch(site)
@@ -254,14 +253,14 @@ async def test_connections_without_a_request_end_after_a_while(tmp_path: Path, m
         assert (await working.answer()).status == 200
 
 
-async def test_a_websocket_where_there_is_none_is_an_error(tmp_path: Path) -> None:
+async def test_websocket_upgrade_on_other_routes_is_an_error(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         for path, status in (("/1.0", 501), ("/1.0/nothing", 404), ("/1.0/operations/x/websocket", 400)):
             answer = await (await site.connect()).upgrade(path)
             assert (answer.status, answer.json["type"]) == (status, "error")
 
 
-async def test_many_requests_on_one_connection_and_several_in_one_packet(tmp_path: Path) -> None:
+async def test_keep_alive_and_pipelining(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         client = await site.connect()
         one = b"GET / HTTP/1.1\r\nhost: l\r\n\r\n"
@@ -275,7 +274,7 @@ async def test_many_requests_on_one_connection_and_several_in_one_packet(tmp_pat
             assert (await other.ask("GET", "/1.0")).status == 200
 
 
-async def test_draining_ends_resting_connections_and_lets_requests_finish(tmp_path: Path) -> None:
+async def test_drain_closes_idle_connections_and_finishes_requests(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         seen = watch(site)
         resting, working = await site.connect(), await site.connect()
@@ -290,10 +289,10 @@ async def test_draining_ends_resting_connections_and_lets_requests_finish(tmp_pa
             assert (await working.answer()).status == 200
 
 
-async def test_the_unix_socket_belongs_to_one_daemon(tmp_path: Path) -> None:
+async def test_unix_socket_cannot_be_bound_twice(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         assert oct(site.socket.stat().st_mode & 0o777) == "0o660"
         with pytest.raises(NodeError, match="LXD is already running"):
             bind_unix(site.socket)
-    # Its daemon is gone, the file is still there.
+    # A stale socket file does not prevent binding.
     bind_unix(site.socket, group=0).close()

@@ -1,4 +1,4 @@
-"""What clients send in crumbs, and by the thousand: it does not hold the loop, and so not the others."""
+"""Requests made of thousands of tiny chunks, frames, headers or objects must not block the event loop."""
 
 from pathlib import Path
 
@@ -30,7 +30,7 @@ async def read_joiner(call: Call) -> Response:
 ROUTES = routes_of(up=count_bytes, join=read_joiner)
 
 
-async def test_what_comes_in_small_chunks_is_handled_as_one_and_ends_where_it_ends(tmp_path: Path) -> None:
+async def test_small_chunks_are_coalesced_within_one_request(tmp_path: Path) -> None:
     async def count(call: Call) -> Response:
         return responses.sync([len(chunk) async for chunk in call.stream()])
 
@@ -38,7 +38,7 @@ async def test_what_comes_in_small_chunks_is_handled_as_one_and_ends_where_it_en
         client = await site.connect()
         request = b"POST /count HTTP/1.1\r\nhost: l\r\ntransfer-encoding: chunked\r\n\r\n"
         request += b"4\r\nabcd\r\n" * 100 + b"0\r\n\r\n"
-        await client.stream.send_all(request * 2)  # The second one is there when the first ends.
+        await client.stream.send_all(request * 2)  # The second request is already buffered when the first ends.
         data = b""
         with trio.fail_after(20):
             while data.count(b'"metadata":[400]') < 2:
@@ -47,7 +47,7 @@ async def test_what_comes_in_small_chunks_is_handled_as_one_and_ends_where_it_en
                 data += more
 
 
-async def test_a_websocket_of_the_smallest_frames_does_not_hold_the_others(tmp_path: Path) -> None:
+async def test_empty_websocket_frames_do_not_block_event_loop(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         client = await site.connect()
         await client.stream.send_all(WISH)
@@ -58,8 +58,8 @@ async def test_a_websocket_of_the_smallest_frames_does_not_hold_the_others(tmp_p
         assert steps.longest < 0.15
 
 
-async def test_a_body_of_the_smallest_objects_does_not_hold_the_others(tmp_path: Path) -> None:
-    """Its `null` has it looked through once more, in search of others."""
+async def test_many_empty_json_objects_do_not_block_event_loop(tmp_path: Path) -> None:
+    """The null in the body triggers a second pass that looks for other nulls."""
     async with alone(tmp_path, ROUTES) as site:
         stranger = await site.dial()
         pools = b"{}," * ((GUEST_LIMIT - 100) // 3)
@@ -77,7 +77,7 @@ async def test_a_body_of_the_smallest_objects_does_not_hold_the_others(tmp_path:
     ],
 )
 @pytest.mark.parametrize("pieces", [1, 3])
-async def test_thousands_of_headers_or_trailers_are_refused_at_once(
+async def test_thousands_of_headers_or_trailers_are_rejected_quickly(
     tmp_path: Path, before: bytes, status: int, pieces: int
 ) -> None:
     async with alone(tmp_path, ROUTES) as site:
@@ -94,9 +94,9 @@ async def test_thousands_of_headers_or_trailers_are_refused_at_once(
         assert (answer.status, answer.json["error_code"]) == (status, status)
 
 
-async def test_a_hundred_headers_are_taken(tmp_path: Path) -> None:
+async def test_header_count_limit_is_100(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
-        headers = {f"x-{number}": "y" for number in range(98)}  # Beside host and content-length.
+        headers = {f"x-{number}": "y" for number in range(98)}  # In addition to host and content-length.
         assert (await site.ask("GET", "/1.0", headers=headers)).status == 200
         assert (await site.ask("GET", "/1.0", headers={**headers, "x": "y"})).status == 431
 
@@ -112,8 +112,8 @@ CHUNKED = b"POST /up HTTP/1.1\r\nhost: l\r\ntransfer-encoding: chunked\r\n\r\n"
         (CHUNKED + b"1;", b"\nx"),
     ],
 )
-async def test_a_line_of_blanks_that_ends_badly_is_refused_at_once(tmp_path: Path, before: bytes, after: bytes) -> None:
-    """h11 had tried each way to share the blanks among the parts of the line."""
+async def test_malformed_whitespace_line_is_rejected_quickly(tmp_path: Path, before: bytes, after: bytes) -> None:
+    """Regression: h11's regular expressions backtrack excessively on long runs of whitespace."""
     async with alone(tmp_path, ROUTES) as site:
         stranger = await site.dial()
         with measured() as steps:
@@ -124,7 +124,7 @@ async def test_a_line_of_blanks_that_ends_badly_is_refused_at_once(tmp_path: Pat
         assert steps.longest < 0.05
 
 
-async def test_a_head_is_too_long_also_when_it_comes_in_one_piece(tmp_path: Path) -> None:
+async def test_header_size_limit_applies_to_single_write(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         assert (await site.ask("GET", "/1.0", headers={"x": "y" * 65_000})).status == 200
         assert (await site.ask("GET", "/1.0", headers={"x": "y" * 66_000})).status == 431
@@ -144,8 +144,8 @@ def posted(body: bytes, kind: bytes = b"json") -> bytes:
     ],
     ids=["json", "form", "trailer"],
 )
-async def test_strangers_whose_bodies_end_at_once_do_not_hold_the_others(tmp_path: Path, sent: bytes) -> None:
-    """Each has had its turn for the head, and keeps the last byte back."""
+async def test_simultaneous_untrusted_bodies_do_not_block_event_loop(tmp_path: Path, sent: bytes) -> None:
+    """Each client withholds its last byte until the headers of all have been processed."""
 
     async def finish(stream: trio.abc.Stream) -> None:
         await stream.send_all(sent[-1:] + b"GET / HTTP/1.0\r\n\r\n")

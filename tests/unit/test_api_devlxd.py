@@ -1,4 +1,4 @@
-"""/dev/lxd/sock: what a container can cost the daemon."""
+"""The /dev/lxd/sock server, mainly its limits on the load that a container can cause."""
 
 import os
 from collections.abc import AsyncIterator
@@ -21,7 +21,7 @@ from tests.harness.steps import EMPTY, WISH, measured
 
 @asynccontextmanager
 async def inside(site: Site, pid: int, listeners: Guest | None = None) -> AsyncIterator[trio.SocketStream]:
-    """A connection to the /dev/lxd/sock of a container whose init is `pid`."""
+    """Connect to the /dev/lxd/sock of a container whose init is `pid`."""
     await site.node.store.transact(
         lambda draft: draft.put(CONTAINERS, "id", Container(name="c", member=1)), author="test", request="TEST"
     )
@@ -37,11 +37,11 @@ async def inside(site: Site, pid: int, listeners: Guest | None = None) -> AsyncI
 
 
 NO_PROCESS = 2**30
-"""Nobody is the root of its container."""
+"""A nonexistent init PID, for which no client is recognized as container root."""
 
 
 @pytest.mark.parametrize(("pid", "status"), [(os.getpid(), b"400"), (NO_PROCESS, b"401")], ids=["known", "unknown"])
-async def test_a_body_from_inside_a_container_is_not_read(tmp_path: Path, pid: int, status: bytes) -> None:
+async def test_request_body_is_not_read(tmp_path: Path, pid: int, status: bytes) -> None:
     async with alone(tmp_path) as site, inside(site, pid) as stream:
         with measured() as steps:
             head = b"POST /1.0 HTTP/1.1\r\nhost: l\r\ntransfer-encoding: chunked\r\n\r\n"
@@ -51,7 +51,7 @@ async def test_a_body_from_inside_a_container_is_not_read(tmp_path: Path, pid: i
         assert answer.startswith(b"HTTP/1.1 " + status)
 
 
-async def test_a_websocket_from_inside_a_container_does_not_hold_the_others(tmp_path: Path) -> None:
+async def test_empty_websocket_frames_do_not_block_event_loop(tmp_path: Path) -> None:
     async with alone(tmp_path) as site, inside(site, os.getpid()) as stream:
         await stream.send_all(WISH)
         assert (await stream.receive_some(4096)).startswith(b"HTTP/1.1 101 ")
@@ -61,7 +61,7 @@ async def test_a_websocket_from_inside_a_container_does_not_hold_the_others(tmp_
         assert steps.longest < 0.05
 
 
-async def test_who_pings_from_inside_a_container_and_reads_nothing_makes_no_noise(tmp_path: Path) -> None:
+async def test_ping_flood_without_reading_logs_no_errors(tmp_path: Path) -> None:
     listeners = Guest()
     async with alone(tmp_path) as site, inside(site, os.getpid(), listeners) as stream:
         await stream.send_all(WISH)
@@ -70,7 +70,7 @@ async def test_who_pings_from_inside_a_container_and_reads_nothing_makes_no_nois
             with trio.move_on_after(0.5):
                 while True:
                     await stream.send_all((b"\x89" + EMPTY) * 1000)
-            listeners.tell_device("added", "eth0", {})  # While a pong waits for its reader.
+            listeners.tell_device("added", "eth0", {})  # Sent while a pong is blocked on the full socket.
             await trio.testing.wait_all_tasks_blocked()
             data = b""
             with trio.fail_after(5):
@@ -81,8 +81,8 @@ async def test_who_pings_from_inside_a_container_and_reads_nothing_makes_no_nois
         assert not [entry for entry in logged if entry["log_level"] == "error"]
 
 
-async def test_an_event_stream_ends_when_the_client_closes_it(tmp_path: Path) -> None:
-    """Otherwise clients that come and go would use up the connections of the container."""
+async def test_event_stream_ends_when_client_closes(tmp_path: Path) -> None:
+    """Otherwise short-lived clients would exhaust the container's connection limit."""
     async with alone(tmp_path) as site, inside(site, os.getpid()) as stream:
         await stream.send_all(b"GET /1.0/events HTTP/1.1\r\nhost: l\r\n\r\n")
         assert (await stream.receive_some(4096)).startswith(b"HTTP/1.1 200 ")
@@ -90,7 +90,7 @@ async def test_an_event_stream_ends_when_the_client_closes_it(tmp_path: Path) ->
         assert await stream.receive_some(4096) == b""
 
 
-async def test_a_server_outside_a_cluster_has_no_location(tmp_path: Path) -> None:
+async def test_standalone_server_reports_location_none(tmp_path: Path) -> None:
     async with alone(tmp_path) as site, inside(site, os.getpid()) as stream:
         await stream.send_all(b"GET /1.0 HTTP/1.0\r\n\r\n")
         assert b'"location":"none"' in b"".join([chunk async for chunk in stream])

@@ -1,4 +1,4 @@
-"""What each path and method answers before any handler runs, and how bodies and errors look (spec/rest.md 1)."""
+"""Request routing and validation before the handler runs, and the format of responses and errors."""
 
 from pathlib import Path
 
@@ -65,7 +65,7 @@ NO_ANSWER = {"status": "", "status_code": 0, "operation": "", "metadata": None}
 NOT_FOUND = NO_ANSWER | {"error": "not found", "error_code": 404, "type": "error"}
 
 
-async def test_envelopes_have_exactly_the_fields_of_lxd(tmp_path: Path) -> None:
+async def test_response_envelope_matches_lxd(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         shown = await site.ask("GET", "/1.0/things/x")
         assert shown.json == {
@@ -91,11 +91,11 @@ async def test_envelopes_have_exactly_the_fields_of_lxd(tmp_path: Path) -> None:
         ("taken", 409, "already exists"),
         ("large", 413, "too large"),
         ("failed", 500, "it failed"),
-        ("bug", 500, "lxd-node has failed at this, by a fault of its own: the log of this server says where"),
+        ("bug", 500, "Internal error in lxd-node: see the log of this server for details"),
         ("group", 404, "in a nursery"),
     ],
 )
-async def test_errors_are_json_with_the_code_of_their_kind(tmp_path: Path, name: str, status: int, words: str) -> None:
+async def test_exceptions_map_to_json_errors(tmp_path: Path, name: str, status: int, words: str) -> None:
     async with alone(tmp_path, ROUTES) as site:
         answer = await site.ask("GET", f"/1.0/things/{name}")
         assert answer.status == status
@@ -123,7 +123,7 @@ async def test_unknown_paths_and_methods(tmp_path: Path, method: str, path: str,
         assert (answer.status, answer.json["error"]) == (status, words)
 
 
-async def test_the_root_answers_every_method_and_everybody(tmp_path: Path) -> None:
+async def test_root_is_open_to_all_methods_and_clients(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         stranger = await site.dial()
         for method in ("GET", "PUT", "POST", "DELETE", "PATCH"):
@@ -131,7 +131,7 @@ async def test_the_root_answers_every_method_and_everybody(tmp_path: Path) -> No
             assert (await stranger.ask(method, "/", headers={"X-LXD-authenticated": "true"})).metadata == ["/1.0"]
 
 
-async def test_trust_comes_before_the_method(tmp_path: Path) -> None:
+async def test_trust_is_checked_before_method(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         stranger = await site.dial()
         for method, path in (("GET", "/1.0/things/x"), ("DELETE", "/1.0/things"), ("PUT", "/1.0")):
@@ -146,7 +146,7 @@ async def test_trust_comes_before_the_method(tmp_path: Path) -> None:
         ] == "untrusted"
 
 
-async def test_options_answer_everywhere_with_nothing(tmp_path: Path) -> None:
+async def test_options_returns_empty_response(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         stranger = await site.dial()
         answer = await stranger.ask("OPTIONS", "/1.0/anything", headers={"Origin": "https://example.org"})
@@ -163,13 +163,13 @@ async def test_null_means_absent_and_unknown_fields_are_ignored(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b'{"name": 1}', b"[]", b'{"config": {"a": {}}}', b"\xff", b"[" * 100_000])
-async def test_bodies_that_are_no_such_json_are_refused(tmp_path: Path, body: bytes) -> None:
+async def test_invalid_json_body_is_rejected(tmp_path: Path, body: bytes) -> None:
     async with alone(tmp_path, ROUTES) as site:
         answer = await site.ask("POST", "/1.0/things", body)
         assert (answer.status, answer.json["type"]) == (400, "error")
 
 
-async def test_large_json_is_decoded_and_too_large_json_refused_unread(tmp_path: Path) -> None:
+async def test_large_json_is_decoded_and_oversized_json_rejected_unread(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         long = "x" * 2**20
         assert (await site.ask("POST", "/1.0/things", {"name": long})).metadata["name"] == long
@@ -180,7 +180,7 @@ async def test_large_json_is_decoded_and_too_large_json_refused_unread(tmp_path:
         assert (answer.status, answer.json["error_code"]) == (413, 413)
 
 
-async def test_a_body_without_length_is_refused_at_the_limit(tmp_path: Path) -> None:
+async def test_chunked_body_is_rejected_at_size_limit(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         client = await site.connect()
         headers = [("host", "lxd"), ("transfer-encoding", "chunked")]
@@ -191,23 +191,23 @@ async def test_a_body_without_length_is_refused_at_the_limit(tmp_path: Path) -> 
         assert (answer.status, answer.json["error_code"]) == (413, 413)
 
 
-async def test_query_and_form_values_are_one(tmp_path: Path) -> None:
+async def test_query_and_form_values_are_merged(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         assert (await site.ask("GET", "/1.0/things/x?a=1&a=2&b=")).metadata["query"] == {"a": "1", "b": ""}
         form = {"Content-Type": "application/x-www-form-urlencoded"}
         assert (await site.ask("PUT", "/1.0/things/x", b"new=f", form)).headers["location"] == "/1.0/things/f"
-        # `curl -d` says so of JSON too.
+        # `curl -d` sends this content type for JSON too.
         assert (await site.ask("POST", "/1.0/things", {"name": "n"}, form)).metadata["name"] == "n"
 
 
-async def test_names_may_have_slashes_only_where_the_route_says_so(tmp_path: Path) -> None:
+async def test_slashes_are_allowed_only_in_path_parameters(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         assert (await site.ask("GET", "/1.0/trees/a/b%20c")).metadata == "a/b c"
         assert (await site.ask("GET", "/1.0/things/%0a%00")).metadata["name"] == "\n\x00"
         assert (await site.ask("GET", "/1.0/things/%ff")).metadata["name"] == "\ufffd"
 
 
-async def test_if_match_is_compared_as_text_with_or_without_quotes(tmp_path: Path) -> None:
+async def test_if_match_accepts_quoted_and_unquoted_etags(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         for given, status in ((None, 200), ("", 200), ("abc", 200), ('"abc"', 200), ("*", 412), ('"abd"', 412)):
             headers = {} if given is None else {"If-Match": given}
@@ -216,7 +216,7 @@ async def test_if_match_is_compared_as_text_with_or_without_quotes(tmp_path: Pat
         assert answer.json["error"] == "ETag doesn't match: abc vs abd"
 
 
-async def test_an_answer_that_the_cluster_did_not_confirm_says_so(tmp_path: Path) -> None:
+async def test_unconfirmed_read_is_marked_stale(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
 
         async def unconfirmed() -> int:
@@ -227,7 +227,7 @@ async def test_an_answer_that_the_cluster_did_not_confirm_says_so(tmp_path: Path
         assert (answer.headers["x-lxd-node-stale"], answer.json["stale"], answer.metadata) == ("7", 7, [])
 
 
-async def test_a_change_that_the_log_took_is_not_called_stale(tmp_path: Path) -> None:
+async def test_successful_write_is_not_marked_stale(tmp_path: Path) -> None:
     async with alone(tmp_path, routes_of(a=view_and_change)) as site:
 
         async def unconfirmed() -> int:
@@ -240,8 +240,8 @@ async def test_a_change_that_the_log_took_is_not_called_stale(tmp_path: Path) ->
         assert refused.status == 404 and refused.headers["x-lxd-node-stale"] == "7"
 
 
-async def test_a_transaction_id_must_be_one_that_the_cluster_gave(tmp_path: Path) -> None:
-    """Of another nobody could tell how old it is, and thus whether it was carried out and is forgotten."""
+async def test_transaction_id_must_be_issued_by_cluster(tmp_path: Path) -> None:
+    """The age of any other ID is unknown, so its deduplication record could already have expired."""
     async with alone(tmp_path) as site:
         given = site.node.store.new_id()
         for id, status in (("x", 400), ("b9b2dd2b-9e16-4ad7-a2ee-3f3d6f5e2d3c", 400), (given, 201)):
@@ -249,7 +249,7 @@ async def test_a_transaction_id_must_be_one_that_the_cluster_gave(tmp_path: Path
             assert (await site.ask("POST", "/1.0/profiles", {"name": "p"}, headers)).status == status
 
 
-async def test_cors_headers_follow_the_settings(tmp_path: Path) -> None:
+async def test_cors_headers_follow_server_config(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         config = {
             "core.https_allowed_origin": "https://a.example",

@@ -1,4 +1,4 @@
-"""What somebody has begun while trusted does not outlast the trust."""
+"""Revoking a client's or member's trust also ends its pending requests, tokens and event streams."""
 
 from base64 import b64encode
 from pathlib import Path
@@ -28,7 +28,7 @@ async def _remove(site: Site, name: str) -> None:
 
 
 @pytest.mark.parametrize("who", ["client", "member"])
-async def test_a_body_that_was_held_back_until_the_trust_ended_is_refused(tmp_path: Path, who: str) -> None:
+async def test_request_is_rejected_if_trust_is_revoked_before_body_arrives(tmp_path: Path, who: str) -> None:
     async with cluster(tmp_path, 2) as (site, other):
         pair, body = make(), _certificate(make())
         await site.ask("POST", "/1.0/certificates", _certificate(pair))
@@ -43,10 +43,10 @@ async def test_a_body_that_was_held_back_until_the_trust_ended_is_refused(tmp_pa
         assert (await site.ask("GET", "/1.0/certificates")).metadata == []
 
 
-async def test_a_request_that_has_waited_for_its_slot_until_the_trust_ended_is_refused(
+async def test_queued_request_is_rejected_after_trust_is_revoked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A member can fill the slots of members itself."""
+    """A member can delay its own request by filling the members' concurrency slots."""
     free, done = trio.Event(), list[Call]()
 
     @route("POST", "/work")
@@ -66,7 +66,7 @@ async def test_a_request_that_has_waited_for_its_slot_until_the_trust_ended_is_r
         assert sorted([(await client.answer()).status for client in clients]) == [200, 403]
 
 
-async def test_a_secret_that_a_member_got_in_the_name_of_another_ends_with_the_member(tmp_path: Path) -> None:
+async def test_tokens_from_forwarded_requests_are_revoked_with_member(tmp_path: Path) -> None:
     @route("POST", "/token")
     async def lend(call: Call) -> Response:
         return sync(call.node.operations.create(kind="token", description="", author="", caller=call.caller).id)
@@ -79,8 +79,8 @@ async def test_a_secret_that_a_member_got_in_the_name_of_another_ends_with_the_m
         await within(5, lambda: not site.node.operations.tokens())
 
 
-async def test_the_events_of_a_removed_member_are_not_listened_to(tmp_path: Path) -> None:
-    """Clients would get what it makes up."""
+async def test_event_feed_from_removed_member_is_closed(tmp_path: Path) -> None:
+    """Otherwise the removed member could inject events for clients."""
     async with cluster(tmp_path, 2) as (site, other):
         with site.parts.events.listen(frozenset({"operation"}), False):
             await site.parts.feeds.until_ready(2)

@@ -1,4 +1,4 @@
-"""`?filter=` of lists: the clauses that today's client sends, and what is no filter."""
+"""Parsing and evaluation of the `?filter=` parameter of list endpoints."""
 
 from contextlib import suppress
 from typing import Any
@@ -39,7 +39,7 @@ class Shown(msgspec.Struct):
         ("name eq c1 and status eq Running", True),
         ("name eq c2 and status eq Running", False),
         ("name eq c2 or status eq Running", True),
-        # From left to right, without precedence.
+        # Evaluated left to right, without operator precedence.
         ("name eq c1 or name eq c2 and status eq stopped", False),
         ("ephemeral eq false", True),
         ("status_code eq 103", True),
@@ -55,11 +55,11 @@ class Shown(msgspec.Struct):
         ("name.deeper eq c1", False),
     ],
 )
-def test_filters(text: str, expected: bool) -> None:
+def test_filter_expressions(text: str, expected: bool) -> None:
     assert parse(text)(SHOWN) is expected
 
 
-def test_structs_are_filtered_by_the_names_that_they_show() -> None:
+def test_structs_are_filtered_by_field_name() -> None:
     matches = parse("status eq running")
     assert [one.name for one in (Shown("a", "Running"), Shown("b", "Stopped")) if matches(one)] == ["a"]
 
@@ -67,12 +67,12 @@ def test_structs_are_filtered_by_the_names_that_they_show() -> None:
 @pytest.mark.parametrize(
     "text", ["status", "status eq", "status is x", "a eq b c eq d", "a eq b and", 'a eq "b', "not"]
 )
-def test_what_is_no_filter_is_refused(text: str) -> None:
+def test_invalid_filter_is_rejected(text: str) -> None:
     with pytest.raises(Invalid, match="Invalid filter"):
         parse(text)
 
 
 @given(st.text(max_size=40))
-def test_any_text_is_a_filter_or_refused(text: str) -> None:
+def test_arbitrary_text_parses_or_raises_invalid(text: str) -> None:
     with suppress(Invalid):
         parse(text)(SHOWN)

@@ -1,4 +1,4 @@
-"""Requests that change member: bytes both ways, whose request it is, and what is never done twice."""
+"""Request forwarding between members: streaming, requestor identity and at-most-once delivery."""
 
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,7 @@ MIB = 2**20
 
 
 def owner(call: Call) -> int | None:
-    """The number of the other member that a test has made the owner of everything, as this member sees it."""
+    """Return the member that this one considers the owner of the test resource, or None if it is the owner."""
     number: int = getattr(call.node, "owner", 2)
     return None if number == call.node.member else number
 
@@ -106,7 +106,7 @@ async def show_public(call: Call) -> Response:
 ROUTES = routes_of(a=show_box, b=fill_box, c=change_box, d=drop_box, e=read_box, f=shake_box, g=sink_box, h=show_public)
 
 
-async def test_a_request_is_answered_by_its_owner_in_the_name_of_its_client(tmp_path: Path) -> None:
+async def test_forwarded_request_keeps_requestor_and_query(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, _):
         answer = await a.ask("GET", "/box?x=1&y=%20")
         assert answer.metadata == [2, "unix:0", {"x": "1", "y": " "}, True]
@@ -114,7 +114,7 @@ async def test_a_request_is_answered_by_its_owner_in_the_name_of_its_client(tmp_
         assert len([name for name in answer.headers if name == "date"]) == 1
 
 
-async def test_identity_is_believed_from_members_only(tmp_path: Path) -> None:
+async def test_requestor_header_is_trusted_only_from_members(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (_, b):
         forged = {"X-LXD-Node-Author": "unix:77"}
         assert (await b.ask("GET", "/box", headers=forged)).metadata[1] == "unix:0"
@@ -124,7 +124,7 @@ async def test_identity_is_believed_from_members_only(tmp_path: Path) -> None:
         assert refused.status == 403
 
 
-async def test_bodies_pass_in_both_directions_over_kept_connections(tmp_path: Path) -> None:
+async def test_bodies_are_forwarded_over_reused_connection(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, b):
         client = await a.connect()
         for _ in range(3):
@@ -136,7 +136,7 @@ async def test_bodies_pass_in_both_directions_over_kept_connections(tmp_path: Pa
         assert len(b.server._connections) == 1
 
 
-async def test_a_chunked_body_passes(tmp_path: Path) -> None:
+async def test_chunked_body_is_forwarded(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, _):
         client = await a.connect()
         headers = [("host", "l"), ("transfer-encoding", "chunked")]
@@ -147,7 +147,7 @@ async def test_a_chunked_body_passes(tmp_path: Path) -> None:
         assert (await client.answer()).headers["location"] == "/box/100000"
 
 
-async def test_errors_of_the_owner_reach_the_client(tmp_path: Path) -> None:
+async def test_owner_errors_reach_client(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, b):
         for failure, status in ((NotFound("no box"), 404), (NodeError("broken"), 500)):
             b.node.failure = failure  # type: ignore[attr-defined]
@@ -155,8 +155,8 @@ async def test_errors_of_the_owner_reach_the_client(tmp_path: Path) -> None:
             assert (answer.status, answer.json["error"]) == (status, str(failure))
 
 
-async def test_an_answer_that_comes_before_the_body_is_passed_on_at_once(tmp_path: Path) -> None:
-    """DELETE does not read: nothing of the body is carried over."""
+async def test_early_response_is_relayed_before_body_is_sent(tmp_path: Path) -> None:
+    """The DELETE handler does not read the body."""
     async with cluster(tmp_path, 2, ROUTES) as (a, _):
         client = await a.connect()
         headers = [("host", "l"), ("content-length", str(64 * MIB))]
@@ -165,13 +165,13 @@ async def test_an_answer_that_comes_before_the_body_is_passed_on_at_once(tmp_pat
             assert (await client.answer()).status == 200
 
 
-async def test_a_member_that_is_no_longer_the_owner_refuses_and_the_sender_looks_again(tmp_path: Path) -> None:
+async def test_request_is_redirected_when_owner_has_changed(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3, ROUTES) as (a, b, c):
         c.node.owner = 3  # type: ignore[attr-defined]
         b.node.owner = 3  # type: ignore[attr-defined]
 
         class Moved:
-            """a sees the old owner first, and the new one after its barrier."""
+            """Member a sees the old owner first, and the new one after its barrier."""
 
             looks = iter((2, 3))
 
@@ -180,7 +180,7 @@ async def test_a_member_that_is_no_longer_the_owner_refuses_and_the_sender_looks
         assert (getattr(b.node, "fills", 0), c.node.fills) == (0, 1)  # type: ignore[attr-defined]
 
 
-async def test_two_members_that_point_at_each_other_end_with_an_error(tmp_path: Path) -> None:
+async def test_forwarding_loop_ends_with_421(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, b):
         b.node.owner = 1  # type: ignore[attr-defined]
         with trio.fail_after(5):
@@ -188,7 +188,7 @@ async def test_two_members_that_point_at_each_other_end_with_an_error(tmp_path: 
         assert (answer.status, answer.json["type"]) == (421, "error")
 
 
-async def test_a_member_that_cannot_be_reached_is_named(tmp_path: Path) -> None:
+async def test_unreachable_member_gives_503(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, b):
         await b.network.listen([])
         for method in ("GET", "DELETE"):
@@ -197,7 +197,7 @@ async def test_a_member_that_cannot_be_reached_is_named(tmp_path: Path) -> None:
             assert answer.json["error"].startswith("Unable to connect to: ")
 
 
-async def test_a_kept_connection_that_the_member_closed_is_not_used(tmp_path: Path) -> None:
+async def test_closed_pooled_connection_is_not_reused(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, b):
         assert (await a.ask("DELETE", "/box")).status == 200
         for connection in list(b.server._connections):
@@ -206,8 +206,8 @@ async def test_a_kept_connection_that_the_member_closed_is_not_used(tmp_path: Pa
         assert (await a.ask("DELETE", "/box")).status == 200
 
 
-async def test_a_change_is_never_sent_twice(tmp_path: Path) -> None:
-    """The owner reads the request and dies: nobody knows whether it was done, and the client is told so."""
+async def test_write_request_is_never_retried(tmp_path: Path) -> None:
+    """The owner reads the request and crashes, so the client is told that the outcome is unknown."""
     async with cluster(tmp_path, 2, ROUTES) as (a, b), trio.open_nursery() as nursery:
         seen: list[bytes] = []
 
@@ -218,13 +218,13 @@ async def test_a_change_is_never_sent_twice(tmp_path: Path) -> None:
         await _replace(nursery, b, swallow)
         answer = await a.ask("DELETE", "/box")
         assert answer.status == 503
-        assert "Look whether it was done before you repeat it" in answer.json["error"]
+        assert "Check whether the request took effect before repeating it" in answer.json["error"]
         assert len(seen) == 1
         nursery.cancel_scope.cancel()
 
 
 async def _replace(nursery: trio.Nursery, site: Site, handler: Any) -> None:
-    """Has `handler` serve the connections of a member instead of its API."""
+    """Serve a member's connections with `handler` instead of its API."""
 
     async def serve(stream: trio.abc.Stream, _peer: Any, _on_trust: Any) -> None:
         await handler(stream)
@@ -233,7 +233,7 @@ async def _replace(nursery: trio.Nursery, site: Site, handler: Any) -> None:
     await trio.lowlevel.checkpoint()
 
 
-async def test_an_operation_of_another_member_is_reached_through_any(tmp_path: Path) -> None:
+async def test_operation_is_reachable_through_any_member(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3, ROUTES) as (a, b, c):
         done = trio.Event()
 
@@ -249,7 +249,7 @@ async def test_an_operation_of_another_member_is_reached_through_any(tmp_path: P
         assert (await a.ask("GET", f"/1.0/operations/{operation_id(9, 1)}")).status == 404
 
 
-async def test_a_202_comes_through_and_its_end_is_heard(tmp_path: Path) -> None:
+async def test_async_response_and_completion_event_are_forwarded(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, _), trio.open_nursery() as nursery:
         stream: Any = (await a.connect()).stream
         events = await wrap_client_stream(nursery, stream, "lxd", "/1.0/events")
@@ -262,7 +262,7 @@ async def test_a_202_comes_through_and_its_end_is_heard(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_websockets_of_another_member_are_tunnelled(tmp_path: Path) -> None:
+async def test_operation_websocket_is_tunnelled(tmp_path: Path) -> None:
     sockets = Sockets(("0",))
 
     async def echo(operation: Operation) -> None:
@@ -275,7 +275,7 @@ async def test_websockets_of_another_member_are_tunnelled(tmp_path: Path) -> Non
         url = f"{operation.url}/websocket?secret="
         refused = await (await a.connect()).upgrade(url + "0" * 64)
         assert (refused.status, refused.json["error"]) == (500, "permission denied")
-        # A stranger with the secret, as servers that copy containers are.
+        # An untrusted client with the secret, like a server that copies a container.
         stream: Any = (await a.dial()).stream
         socket = await wrap_client_stream(nursery, stream, "lxd", url + sockets.secrets["0"])
         await socket.send_message(b"x" * MIB)
@@ -291,17 +291,17 @@ async def test_websockets_of_another_member_are_tunnelled(tmp_path: Path) -> Non
         assert operation.status == 200
 
 
-async def test_a_websocket_to_a_member_that_is_away_gets_an_error(tmp_path: Path) -> None:
+async def test_websocket_to_offline_member_gives_503(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as (a, b):
         await b.network.listen([])
         refused = await (await a.connect()).upgrade(f"/1.0/operations/{operation_id(2, 1)}/websocket?secret=x")
         assert (refused.status, refused.json["type"]) == (503, "error")
 
 
-async def test_strangers_do_not_have_a_member_shake_hundreds_of_hands(
+async def test_untrusted_clients_cause_limited_peer_connections(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Anybody can make up the id of an operation that another member seems to have."""
+    """Any client can forge an operation ID that points to another member."""
     dials: list[int] = []
 
     async def connect(number: int) -> trio.abc.Stream:
@@ -315,21 +315,21 @@ async def test_strangers_do_not_have_a_member_shake_hundreds_of_hands(
             nursery.start_soon(client.upgrade, url)
         await trio.sleep(0.5)
         assert len(dials) == 2
-        nursery.start_soon((await a.connect()).upgrade, url)  # Who is trusted does not wait for them.
+        nursery.start_soon((await a.connect()).upgrade, url)  # Trusted clients do not queue behind them.
         await trio.sleep(0.5)
         assert len(dials) == 3
         nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])
-async def test_a_stranger_is_refused_before_anything_is_sent(tmp_path: Path, method: str) -> None:
+async def test_untrusted_client_is_rejected_before_forwarding(tmp_path: Path, method: str) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, b):
         stranger: Client = await a.dial()
         assert (await stranger.ask(method, "/box")).status == 403
         assert not b.server._connections
 
 
-async def test_a_member_that_breaks_in_the_middle_of_an_upload_is_named(tmp_path: Path) -> None:
+async def test_connection_loss_during_upload_names_member(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2, ROUTES) as (a, b), trio.open_nursery() as nursery:
         begun = b.node.sinking = trio.Event()  # type: ignore[attr-defined]
 
@@ -342,10 +342,10 @@ async def test_a_member_that_breaks_in_the_middle_of_an_upload_is_named(tmp_path
         with trio.fail_after(5):
             answer = await a.ask("POST", "/box/sink", b"x" * MIB)
         assert answer.status == 503
-        assert answer.json["error"].startswith("The connection to member m2 broke before it answered POST /box/sink")
+        assert answer.json["error"].startswith("The connection to member m2 broke before it responded to POST /box/")
 
 
-async def test_a_member_that_is_not_heard_any_more_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_request_is_aborted_when_member_goes_offline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "AWAY", 0.3)
     async with cluster(tmp_path, 2, ROUTES) as (a, b):
         monkeypatch.setattr(a.node.log, "liveness", dict)
@@ -353,11 +353,11 @@ async def test_a_member_that_is_not_heard_any_more_is_given_up(tmp_path: Path, m
         with trio.fail_after(5):
             answer = await a.ask("POST", "/box/sink", b"x")
         assert answer.status == 503
-        assert "Look whether it was done" in answer.json["error"]
+        assert "Check whether the request took effect" in answer.json["error"]
 
 
-async def test_no_large_body_of_a_stranger_is_kept_for_another_member(tmp_path: Path) -> None:
-    """Hundreds can ask at once for a public image that another member has."""
+async def test_large_untrusted_body_is_not_buffered_for_forwarding(tmp_path: Path) -> None:
+    """Hundreds of untrusted clients can request another member's public image at once."""
     async with cluster(tmp_path, 2, ROUTES) as (a, _):
         stranger = await a.dial()
         assert (await stranger.ask("GET", "/public", b"{}")).status == 200
@@ -365,16 +365,16 @@ async def test_no_large_body_of_a_stranger_is_kept_for_another_member(tmp_path: 
 
 
 @pytest.mark.parametrize("refused", ["websocket", "head"])
-async def test_a_stranger_leaves_no_ending_connection_for_the_changes_of_others(
+async def test_connection_is_not_pooled_after_untrusted_request_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refused: str
 ) -> None:
-    """The owner hangs up after these refusals. Its goodbye may still be on its way when the next request leaves."""
+    """The owner closes the connection after these errors, which the next request might not yet have noticed."""
     monkeypatch.setattr("lxdnode.api.links._has_ended", lambda _stream: False)
     async with cluster(tmp_path, 2, ROUTES) as (a, _):
         stranger = await a.dial()
         if refused == "websocket":
             assert (await stranger.upgrade(f"/1.0/operations/{operation_id(2, 1)}/websocket?secret=x")).status == 404
         else:
-            headers = {f"x-{number}": "1" for number in range(MOST_HEADERS - 2)}  # The first member adds its own.
+            headers = {f"x-{number}": "1" for number in range(MOST_HEADERS - 2)}  # The forwarding member adds its own.
             assert (await stranger.ask("GET", "/public", headers=headers)).status == 431
         assert (await a.ask("DELETE", "/box")).status == 200

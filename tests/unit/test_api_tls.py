@@ -1,4 +1,4 @@
-"""Who is at the other end of a TLS connection, and where the daemon listens for one."""
+"""The TLS listener: client authentication, handshake limits and listen addresses."""
 
 import base64
 import datetime
@@ -27,7 +27,7 @@ from tests.harness.certificates import authority, issued, pair_of_odd_version
 from tests.harness.logs import within
 
 
-async def test_a_client_is_known_by_its_certificate_whoever_signed_it(tmp_path: Path) -> None:
+async def test_client_is_identified_by_certificate_regardless_of_issuer(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         stranger = await site.dial(make())
         assert (await stranger.ask("GET", "/1.0")).metadata["auth"] == "untrusted"
@@ -35,7 +35,7 @@ async def test_a_client_is_known_by_its_certificate_whoever_signed_it(tmp_path: 
         assert (await member.ask("GET", "/1.0")).metadata["auth"] == "trusted"
 
 
-async def test_with_a_ca_only_certificates_of_it_make_clients(tmp_path: Path) -> None:
+async def test_ca_mode_trusts_only_ca_issued_clients(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         signer = authority()
         shown, own = site.node.shown, site.node.own
@@ -47,12 +47,12 @@ async def test_with_a_ca_only_certificates_of_it_make_clients(tmp_path: Path) ->
             stored = {"type": "client", "name": "c", "certificate": base64.b64encode(pair.der).decode()}
             assert (await site.ask("POST", "/1.0/certificates", stored)).status == 201
             assert (await (await site.dial(pair)).ask("GET", "/1.0")).metadata["auth"] == auth
-        # Members are known by their keys, whoever signed them.
+        # Members are identified by their keys, regardless of the issuer.
         assert (await (await site.dial(site.node.own)).ask("GET", "/1.0")).metadata["auth"] == "trusted"
 
 
 @pytest.mark.parametrize("authority", [None, make().certificate])
-async def test_a_certificate_that_cannot_be_read_makes_a_stranger(tmp_path: Path, authority: str | None) -> None:
+async def test_unparsable_certificate_is_untrusted(tmp_path: Path, authority: str | None) -> None:
     async with alone(tmp_path) as site:
         site.network = TlsListener(site.node.shown, site.node.own, authority)
         await site.nursery.start(site.network.run, site.server, site.server.serve)
@@ -61,7 +61,7 @@ async def test_a_certificate_that_cannot_be_read_makes_a_stranger(tmp_path: Path
         assert (await stranger.ask("GET", "/1.0")).metadata["auth"] == "untrusted"
 
 
-def test_a_pair_that_openssl_does_not_take_is_named() -> None:
+def test_unusable_server_key_pair_error_names_file() -> None:
     key = rsa.generate_private_key(65537, 1024)
     name, now = x509.Name([]), datetime.datetime.now(datetime.UTC)
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + datetime.timedelta(days=1))
@@ -69,11 +69,11 @@ def test_a_pair_that_openssl_does_not_take_is_named() -> None:
         builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM).decode(),
         key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode(),
     )
-    with pytest.raises(NodeError, match="^The pair in server.crt .* cannot be used: ee key too small"):
+    with pytest.raises(NodeError, match="^The key pair in server.crt .* cannot be used: ee key too small"):
         tls_listener.make_context(pair)
 
 
-async def test_alpn_chooses_raft(tmp_path: Path) -> None:
+async def test_alpn_selects_raft_or_http(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         context = client_context(tmp_path, site.node.own)
         for offered, chosen in (
@@ -91,7 +91,7 @@ async def test_alpn_chooses_raft(tmp_path: Path) -> None:
             await trio.aclose_forcefully(stream)
 
 
-async def test_old_tls_and_garbage_are_turned_away(tmp_path: Path) -> None:
+async def test_garbage_is_rejected_and_tls_1_2_is_accepted(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         host, _, port = min(site.network.addresses).rpartition(":")
         for garbage in (b"GET / HTTP/1.1\r\n\r\n", b"\x00" * 5000, b"\x16\x03\x01\xff\xff"):
@@ -110,7 +110,9 @@ async def test_old_tls_and_garbage_are_turned_away(tmp_path: Path) -> None:
         await trio.aclose_forcefully(secure)
 
 
-async def test_half_handshakes_hold_up_nobody_and_time_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_handshakes_time_out_without_blocking_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(tls_listener, "HANDSHAKE_TIMEOUT", 0.5)
     async with alone(tmp_path) as site:
         host, _, port = min(site.network.addresses).rpartition(":")
@@ -122,7 +124,9 @@ async def test_half_handshakes_hold_up_nobody_and_time_out(tmp_path: Path, monke
                 await stream.aclose()
 
 
-async def test_the_handshakes_of_one_address_hold_up_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_handshakes_from_one_address_do_not_block_other_addresses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     shake = TLSStream._shake
 
     def dear(stream: TLSStream) -> str:
@@ -139,10 +143,10 @@ async def test_the_handshakes_of_one_address_hold_up_no_other(tmp_path: Path, mo
             assert (await (await site.dial()).ask("GET", "/")).status == 200
 
 
-async def test_a_crowd_from_one_address_does_not_end_a_handshake_from_there(
+async def test_connection_flood_does_not_evict_handshake_from_same_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each account of a member's host has its address. The crowd comes again as soon as it is sent away."""
+    """All local users of a member's host share its address. The attackers reconnect as soon as they are evicted."""
 
     async def press(address: tuple[str, int]) -> None:
         while True:
@@ -165,10 +169,8 @@ async def test_a_crowd_from_one_address_does_not_end_a_handshake_from_there(
         crowd.cancel_scope.cancel()
 
 
-async def test_handshakes_that_come_byte_by_byte_do_not_keep_their_address_waiting(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each byte is a step, and one new connection got in for each round of them."""
+async def test_trickled_handshakes_do_not_starve_their_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: each byte took a handshake step, and only one new connection was admitted per round."""
     steps = 0
 
     async def trickle(address: tuple[str, int]) -> None:
@@ -195,8 +197,8 @@ async def test_handshakes_that_come_byte_by_byte_do_not_keep_their_address_waiti
     assert steps < 60 * 10
 
 
-async def test_accepting_goes_on_while_handshakes_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those that wait in the kernel cannot be ended to make room for others."""
+async def test_accept_continues_while_handshakes_are_queued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Connections in the kernel's backlog cannot be evicted to make room for others."""
     monkeypatch.setattr("lxdnode.api.access.MOST_STRANGERS", 50)
     async with alone(tmp_path) as site, AsyncExitStack() as crowd:
         site.network._threads.total_tokens = 0
@@ -208,7 +210,7 @@ async def test_accepting_goes_on_while_handshakes_wait(tmp_path: Path, monkeypat
             assert await first.receive_some() == b""
 
 
-async def test_a_handshake_in_crumbs_is_hung_up_on(tmp_path: Path) -> None:
+async def test_fragmented_handshake_is_disconnected(tmp_path: Path) -> None:
     hello = b"\x01\x01\xff\x00\x03\x03" + bytes(200)
     async with alone(tmp_path) as site, await trio.open_tcp_stream(*parse_address(min(site.network.addresses))) as raw:
         await raw.send_all(b"".join(b"\x16\x03\x01\x00\x01" + bytes([one]) for one in hello))
@@ -216,7 +218,7 @@ async def test_a_handshake_in_crumbs_is_hung_up_on(tmp_path: Path) -> None:
             assert await raw.receive_some() == b""
 
 
-async def test_another_certificate_and_address_take_effect_at_once(tmp_path: Path) -> None:
+async def test_certificate_and_address_changes_apply_immediately(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         before, first = await site.dial(), min(site.network.addresses)
         fresh = make()
@@ -233,7 +235,7 @@ async def test_another_certificate_and_address_take_effect_at_once(tmp_path: Pat
 
 
 @pytest.mark.parametrize("address", ["203.0.113.7:8443", "a..b:8443"])
-async def test_an_address_that_cannot_be_bound_leaves_the_old_one(tmp_path: Path, address: str) -> None:
+async def test_failed_bind_keeps_previous_address(tmp_path: Path, address: str) -> None:
     async with alone(tmp_path) as site:
         before = site.network.addresses
         with pytest.raises(NodeError, match="cannot listen on https socket: "):
@@ -242,7 +244,7 @@ async def test_an_address_that_cannot_be_bound_leaves_the_old_one(tmp_path: Path
         assert (await (await site.dial()).ask("GET", "/")).status == 200
 
 
-async def test_an_address_that_somebody_took_meanwhile_costs_no_other(tmp_path: Path) -> None:
+async def test_losing_one_address_during_rebind_keeps_the_others(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         kept, lost = min(site.network.addresses), f"127.0.0.1:{free_port()}"
         await site.network.listen([kept, lost])
@@ -258,7 +260,7 @@ async def test_an_address_that_somebody_took_meanwhile_costs_no_other(tmp_path: 
 
 
 async def _steal(thief: socket.socket, address: str) -> None:
-    """Takes an address as soon as it is free."""
+    """Bind to an address as soon as it becomes free."""
     while True:
         try:
             thief.bind(("127.0.0.1", int(address.rpartition(":")[2])))
@@ -281,11 +283,11 @@ async def _steal(thief: socket.socket, address: str) -> None:
         ("host.example", "host.example", 8443),
     ],
 )
-def test_addresses(text: str, host: str, port: int) -> None:
+def test_parse_address(text: str, host: str, port: int) -> None:
     assert parse_address(text) == (host, port)
 
 
-def test_a_port_must_be_one() -> None:
+def test_invalid_port_is_rejected() -> None:
     for text in ("host:x", "host:70000", "host:"):
-        with pytest.raises(Invalid, match="no port"):
+        with pytest.raises(Invalid, match="not a valid port"):
             parse_address(text)

@@ -1,4 +1,4 @@
-"""The other end of a websocket keeps to no rules: it is not trusted any more, or it is another server."""
+"""Websocket handling when the peer misbehaves or is no longer trusted."""
 
 from base64 import b64encode
 from contextlib import suppress
@@ -42,7 +42,7 @@ async def _until_gone(operation: Operation) -> None:
 
 
 def _command(site: Site) -> tuple[Operation, str]:
-    """An operation that tells its secret in an event, and that secret."""
+    """Create an operation that publishes its secret in an event. Return the operation and the secret."""
     sockets = Sockets((CONTROL,))
     create = site.node.operations.create
     operation = create(kind="websocket", description="", run=_until_gone, sockets=sockets, metadata=sockets.secrets)
@@ -50,7 +50,7 @@ def _command(site: Site) -> tuple[Operation, str]:
 
 
 async def _stall(site: Site, stream: trio.abc.Stream) -> None:
-    """Has the daemon wait to send a pong, behind events that are not read."""
+    """Block the daemon on sending a pong, by queueing events that the client does not read."""
     for _ in range(16):
         site.parts.events.logging(None, "info", {"event": "x" * 2**20})
     await trio.sleep(0.5)
@@ -59,8 +59,8 @@ async def _stall(site: Site, stream: trio.abc.Stream) -> None:
 
 
 @pytest.mark.parametrize("who", ["client", "member"])
-async def test_who_reads_no_pongs_gets_no_events_after_the_trust_ended(tmp_path: Path, who: str) -> None:
-    """The connection was to end with its next read, for which it could let the daemon wait as long as it liked."""
+async def test_stalled_client_gets_no_events_after_trust_is_revoked(tmp_path: Path, who: str) -> None:
+    """Regression: the connection closed only on its next read, which the client could delay indefinitely."""
     async with cluster(tmp_path, 2) as (site, other):
         pair = make()
         await site.ask("POST", "/1.0/certificates", {"type": "client", "certificate": b64encode(pair.der).decode()})
@@ -76,8 +76,8 @@ async def test_who_reads_no_pongs_gets_no_events_after_the_trust_ended(tmp_path:
         assert heard.find(secret.encode()) < 0
 
 
-async def test_a_message_that_is_too_long_ends_its_connection(tmp_path: Path) -> None:
-    """Who went on sending after the refusal had all of it kept in memory. The secret of a migration was enough."""
+async def test_oversized_message_closes_connection(tmp_path: Path) -> None:
+    """Regression: data sent after the rejection was buffered without limit, given only a migration secret."""
     async with alone(tmp_path) as site:
         operation, secret = _command(site)
         stream = await _upgraded(await site.dial(), f"{operation.url}/websocket?secret={secret}")
@@ -86,8 +86,8 @@ async def test_a_message_that_is_too_long_ends_its_connection(tmp_path: Path) ->
             assert b"".join([data async for data in stream]) == b"\x88\x02" + (1009).to_bytes(2, "big")
 
 
-async def test_a_secret_opens_a_few_sockets(tmp_path: Path) -> None:
-    """Each kept 70 MB of messages until the operation ended, and was no stranger's any more."""
+async def test_connections_per_secret_are_limited(tmp_path: Path) -> None:
+    """Regression: each connection could buffer 70 MB and no longer counted against the untrusted limit."""
     async with alone(tmp_path) as site:
         operation, secret = _command(site)
         path = f"{operation.url}/websocket?secret={secret}"
@@ -97,18 +97,18 @@ async def test_a_secret_opens_a_few_sockets(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lacking", ["Sec-WebSocket-Key", "Connection"])
-async def test_no_later_http_asks_for_a_websocket(tmp_path: Path, lacking: str) -> None:
-    """Such a one needed no key at first. hypercorn then refused it, stayed, and kept all that a stranger sent."""
+async def test_incomplete_upgrade_with_http_2_version_is_rejected(tmp_path: Path, lacking: str) -> None:
+    """Regression: such a request skipped the key check, and hypercorn then rejected it but kept buffering input."""
     fields = "".join(f"{name}: {value}\r\n" for name, value in _HANDSHAKE.items() if name != lacking)
     async with alone(tmp_path) as site:
         stream = (await site.dial()).stream
         await stream.send_all(f"GET /1.0/events HTTP/2.0\r\n{fields}\r\n".encode())
         with trio.fail_after(5):
-            assert b"A websocket is asked for with" in b"".join([data async for data in stream])
+            assert b"A websocket request needs" in b"".join([data async for data in stream])
 
 
-async def test_nothing_is_read_while_a_refusal_waits(tmp_path: Path) -> None:
-    """A stranger who left earlier answers unread could have it wait, and all that he sent meanwhile was kept."""
+async def test_input_is_not_read_while_rejection_is_unsent(tmp_path: Path) -> None:
+    """Regression: an untrusted client could stall the rejection by not reading, and its input was buffered."""
     coming, going = trio.testing.lockstep_stream_one_way_pair(), trio.testing.lockstep_stream_one_way_pair()
     request = h11.Request(method="GET", target="/1.0/events", headers=list(_HANDSHAKE.items()))
     async with alone(tmp_path) as site:
@@ -121,8 +121,8 @@ async def test_nothing_is_read_while_a_refusal_waits(tmp_path: Path) -> None:
         assert b"not authorized" in b"".join([data async for data in going[1]])
 
 
-async def test_trust_that_begins_during_the_handshake_ends_too(tmp_path: Path) -> None:
-    """Who was a stranger for the connection and trusted for the handler, a moment later, got events for ever."""
+async def test_trust_granted_during_upgrade_can_be_revoked(tmp_path: Path) -> None:
+    """Regression: a client that became trusted between the connection's check and the handler's kept its events."""
     async with alone(tmp_path) as site:
         pair, accepted = make(), list[Client]()
 

@@ -1,4 +1,4 @@
-"""Backups of a member that has just started."""
+"""Cleanup of interrupted backup imports when the daemon starts."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,7 +10,7 @@ from lxdnode.node.store.documents import View
 from lxdnode.raft.state import State
 
 
-async def test_a_tarball_that_comes_early_is_not_taken_for_one_of_the_daemon_before(tmp_path: Path) -> None:
+async def test_startup_cleanup_keeps_uploads_of_current_daemon(tmp_path: Path) -> None:
     folder = tmp_path / "backups"
     folder.mkdir()
     (folder / ".import-before").touch()
@@ -21,6 +21,6 @@ async def test_a_tarball_that_comes_early_is_not_taken_for_one_of_the_daemon_bef
         store=SimpleNamespace(view=lambda: View(State())),
     )
     backups = Backups(cast(Any, node), cast(Any, None), cast(Any, None))
-    (folder / ".import-early").touch()  # The API answers before the containers are looked after.
+    (folder / ".import-early").touch()  # The API accepts requests before container recovery has finished.
     await backups.finish()
     assert [path.name for path in folder.iterdir()] == [".import-early"]

@@ -1,4 +1,4 @@
-"""The bookmark of the store: what a start makes of it, and that it never goes back."""
+"""The persisted applied index: its use at startup, and that it never decreases."""
 
 import os
 import time
@@ -18,7 +18,7 @@ OWN = Identity("cluster", 1, 1)
 
 
 def journal(*voters: int) -> Journal:
-    """With the entries 2 to 5 of term 3 on its disk, none of them known as committed."""
+    """Return a log with the durable entries 2 to 5 of term 3, none of them known to be committed."""
     made = Journal(Head(OWN, 1, 0, Members(voters), 3, None))
     for index in range(2, 6):
         made.add(NO_OP, index, 3)
@@ -43,42 +43,42 @@ def bookmarker(directory: Path, applied: int, identity: Identity = OWN) -> Bookm
     ],
     ids=["held", "another entry is there", "not held", "of another epoch"],
 )
-def test_a_log_is_committed_up_to_a_bookmark_whose_entry_it_holds(bookmark: Bookmark, commit: int) -> None:
+def test_matching_applied_index_advances_commit_index(bookmark: Bookmark, commit: int) -> None:
     (found := journal(1, 2, 3)).recall(bookmark)
     assert found.commit == commit
 
 
-def test_who_is_the_only_voter_in_memory_alone_needs_one() -> None:
-    """A start would find three, and apply only what it knows as committed."""
+def test_applied_index_is_needed_until_sole_voter_config_is_durable() -> None:
+    """A restart would find three voters and apply only the entries known to be committed."""
     (found := journal(1, 2, 3)).add(pack([], 1, Members((1,))), 6, 3)
     assert found.members.voters == (1,) and found.bookmark(5) == Bookmark(OWN, 5, 3)
 
 
-def test_the_only_voter_needs_none() -> None:
+def test_sole_voter_needs_no_applied_index() -> None:
     assert journal(1).bookmark(4) is None
     assert journal(1, 2, 3).bookmark(4) == journal(2).bookmark(4) == Bookmark(OWN, 4, 3)
 
 
-def test_older_documents_do_not_move_it_back(tmp_path: Path) -> None:
+def test_older_state_does_not_decrease_applied_index(tmp_path: Path) -> None:
     bookmarker(tmp_path, 9).move_now()
     (behind := bookmarker(tmp_path, 7)).move_now()
     assert behind.is_ahead and read_bookmark(tmp_path) == Bookmark(OWN, 9, 3)
     assert not bookmarker(tmp_path, 9).is_ahead
 
 
-def test_that_of_another_log_is_replaced(tmp_path: Path) -> None:
+def test_applied_index_of_another_log_is_replaced(tmp_path: Path) -> None:
     bookmarker(tmp_path, 9).move_now()
     (joined := bookmarker(tmp_path, 2, other := Identity("other", 1, 4))).move_now()
     assert not joined.is_ahead and read_bookmark(tmp_path) == Bookmark(other, 2, 3)
 
 
-def test_a_file_that_a_power_cut_has_left_empty_is_none(tmp_path: Path) -> None:
+def test_empty_file_after_power_loss_is_ignored(tmp_path: Path) -> None:
     (tmp_path / "bookmark").touch()
     assert read_bookmark(tmp_path) is None
 
 
-async def test_who_wait_for_a_slow_disk_share_one_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A note waits for them on the loop."""
+async def test_concurrent_updates_share_one_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Writing a local state file waits for these updates on the event loop."""
     syncs, state = list[int](), SimpleNamespace(index=0)
 
     def sync(file: int) -> None:

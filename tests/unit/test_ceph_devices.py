@@ -1,4 +1,4 @@
-"""What a member notes of its RBD devices. A directory stands in for the kernel's list, and nobody else has a lock."""
+"""Local records of mapped RBD devices, with a fake sysfs directory and no locks held by other clients."""
 
 import shutil
 from functools import partial
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.parametrize("name", ["short", "x" * 255, "ж" * 45], id
 
 @pytest.fixture
 def mapped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The kernel's entry of the one device that there can be."""
+    """The sysfs entry of the only device that the fake `rbd` can map."""
     entry = tmp_path / "kernel" / "99999"
     entry.parent.mkdir()
 
@@ -38,8 +38,8 @@ def mapped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return entry
 
 
-async def test_a_snapshot_of_any_name_is_opened_and_given_back(tmp_path: Path, mapped: Path, name: str) -> None:
-    """A backup or another server chooses the name. By the next daemon too, and with the pool."""
+async def test_snapshot_with_any_name_is_mapped_and_released(tmp_path: Path, mapped: Path, name: str) -> None:
+    """The name may come from a backup or another server. Deletion, startup cleanup and pool teardown all release it."""
     pool, snapshot = Ceph(tmp_path, "p1", {}), Volume(Kind.SNAPSHOT, f"c1/{name}")
     for give_back in (partial(pool.delete_volume, snapshot), pool._tidy, pool._take_down):
         assert await pool._open(snapshot) == await pool._open(snapshot)
@@ -47,7 +47,7 @@ async def test_a_snapshot_of_any_name_is_opened_and_given_back(tmp_path: Path, m
         assert not pool._devices.names()
 
 
-async def test_a_note_from_before_a_reboot_goes_with_the_pool(tmp_path: Path, mapped: Path, name: str) -> None:
+async def test_record_from_before_reboot_is_removed_with_pool(tmp_path: Path, mapped: Path, name: str) -> None:
     pool = Ceph(tmp_path, "p1", {})
     await pool._open(Volume(Kind.SNAPSHOT, f"c1/{name}"))
     shutil.rmtree(mapped)

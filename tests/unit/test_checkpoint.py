@@ -1,4 +1,4 @@
-"""The state of processes that came with a stranger's backup, and what CRIU says of a container's."""
+"""Validation of untrusted CRIU checkpoints, and extraction of errors from CRIU logs."""
 
 import tracemalloc
 from pathlib import Path
@@ -9,27 +9,27 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.runtime.checkpoint import require_plain, words
 
 
-def test_a_state_of_plain_files_is_taken(tmp_path: Path) -> None:
+def test_checkpoint_of_regular_files_is_accepted(tmp_path: Path) -> None:
     (tmp_path / "core-1.img").write_bytes(b"")
     require_plain(tmp_path)
 
 
-def test_links_lead_nowhere(tmp_path: Path) -> None:
+def test_symlinked_or_missing_checkpoint_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "host").mkdir()
     (tmp_path / "host" / "secret").write_text("")
     (tmp_path / "state").symlink_to(tmp_path / "host")
-    with pytest.raises(DriverError, match="state is no plain file"):
+    with pytest.raises(DriverError, match="state is not a regular file"):
         require_plain(tmp_path / "state")
     (tmp_path / "linked").mkdir()
     (tmp_path / "linked" / "restore.log").symlink_to(tmp_path / "host" / "secret")
-    with pytest.raises(DriverError, match=r"restore\.log is no plain file"):
+    with pytest.raises(DriverError, match=r"restore\.log is not a regular file"):
         require_plain(tmp_path / "linked")
-    with pytest.raises(DriverError, match="missing is no plain file"):
+    with pytest.raises(DriverError, match="missing is not a regular file"):
         require_plain(tmp_path / "missing")
 
 
-def test_a_long_log_takes_no_memory(tmp_path: Path) -> None:
-    """A container with many processes has CRIU write gigabytes."""
+def test_large_log_is_parsed_in_bounded_memory(tmp_path: Path) -> None:
+    """A container with many processes can make CRIU write gigabytes of log."""
     file = tmp_path / "dump.log"
     with open(file, "w") as lines:
         lines.writelines(f"(00.1) 7f{number:08x}-7f{number:08x} (4K) prot 0x1\n" for number in range(200_000))

@@ -1,4 +1,4 @@
-"""What runs here when a container has changed. A real shared pool is left out: tests/cluster/test_ceph.py has it."""
+"""Reconciliation of local containers with their records, on a fake shared pool."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,7 +17,7 @@ from tests.harness.documents import Documents
 
 
 class Host:
-    """What runs on member 1, and what is in use there of a pool that all members see."""
+    """Fakes for member 1's running containers and for its use of a shared pool."""
 
     def __init__(self, directory: Path) -> None:
         self.documents, self.notes, self.done = Documents(), Notes(directory), list[tuple[str, str]]()
@@ -38,7 +38,7 @@ class Host:
         return note
 
     def has(self, member: int) -> None:
-        """The document says that a member has the container."""
+        """Record `member` as the location of the container."""
 
         def write(draft: Draft) -> None:
             if draft.find(KIND, "c") is None:
@@ -57,32 +57,32 @@ def host(tmp_path: Path) -> Host:
     return Host(tmp_path)
 
 
-async def test_one_of_this_member_is_brought_to_its_document(host: Host) -> None:
+async def test_local_container_is_reconciled(host: Host) -> None:
     host.has(member=1)
     await host.changes.apply("id")
     assert host.done == [("apply", "id")]
 
 
-async def test_one_that_another_member_has_taken_over_ends_here(host: Host) -> None:
+async def test_container_taken_over_by_another_member_is_stopped(host: Host) -> None:
     host.has(member=2)
     await host.changes.apply("id")
     assert host.done == [("end", "c"), ("leave", "c")]
 
 
-async def test_a_start_finds_one_that_was_taken_over_before(host: Host) -> None:
+async def test_startup_detects_earlier_takeover(host: Host) -> None:
     host.has(member=2)
     for id in host.changes.reconciler().ids():
         await host.changes.apply(id)
     assert host.done == [("end", "c"), ("leave", "c")]
 
 
-async def test_one_that_moves_away_is_left_to_its_move(host: Host) -> None:
+async def test_container_being_moved_is_left_alone(host: Host) -> None:
     host.notes.put(MOVES, "id", Move("send", "ceph", "c", []))
     host.has(member=2)
     await host.changes.apply("id")
     assert host.done == []
 
 
-async def test_one_that_has_only_lost_its_document_goes_on(host: Host) -> None:
+async def test_container_without_record_keeps_running(host: Host) -> None:
     await host.changes.apply("id")
     assert host.done == []

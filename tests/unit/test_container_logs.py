@@ -1,4 +1,4 @@
-"""Which logs of containers go, and when."""
+"""Expiry of container log files."""
 
 import os
 from pathlib import Path
@@ -12,7 +12,7 @@ NOW = 1_000_000_000.0
 
 
 def write(path: Path, age: float) -> None:
-    """A log that was written `age` seconds ago, in a directory of the same age."""
+    """Create a log file and its directory with an mtime of `age` seconds ago."""
     path.parent.mkdir(exist_ok=True)
     path.write_text("line")
     os.utime(path, (NOW - age, NOW - age))
@@ -23,7 +23,7 @@ def left(logs: Path) -> set[str]:
     return {str(path.relative_to(logs)) for path in logs.rglob("*") if path.is_file()}
 
 
-def test_files_that_nobody_writes_go_after_two_days(tmp_path: Path) -> None:
+def test_unmodified_logs_expire_after_two_days(tmp_path: Path) -> None:
     write(tmp_path / "c1/exec_1.stdout", 49 * HOUR)
     write(tmp_path / "c1/lxc.conf", 1000 * HOUR)
     write(tmp_path / "c1/lxc.log", 47 * HOUR)
@@ -31,7 +31,7 @@ def test_files_that_nobody_writes_go_after_two_days(tmp_path: Path) -> None:
     assert left(tmp_path) == {"c1/lxc.conf", "c1/lxc.log"}
 
 
-def test_directories_of_containers_that_are_gone_go_after_one_day(tmp_path: Path) -> None:
+def test_logs_of_deleted_containers_expire_after_one_day(tmp_path: Path) -> None:
     write(tmp_path / "gone/lxc.log", 25 * HOUR)
     write(tmp_path / "just-gone/lxc.log", 23 * HOUR)
     write(tmp_path / "lxd.log", 100 * HOUR)
@@ -40,7 +40,7 @@ def test_directories_of_containers_that_are_gone_go_after_one_day(tmp_path: Path
     assert not (tmp_path / "gone").exists()
 
 
-def test_a_link_is_not_followed(tmp_path: Path) -> None:
+def test_expiry_does_not_follow_symlinks(tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     write(outside / "file", 100 * HOUR)
     logs = tmp_path / "logs"
@@ -51,7 +51,7 @@ def test_a_link_is_not_followed(tmp_path: Path) -> None:
     expire(tmp_path / "nowhere", set(), NOW)
 
 
-def test_a_file_that_cannot_be_removed_stops_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undeletable_file_does_not_stop_expiry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path / "c1/lxc.log", 49 * HOUR)
     write(tmp_path / "c2/lxc.log", 49 * HOUR)
     remove = Path.unlink

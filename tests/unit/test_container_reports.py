@@ -1,4 +1,4 @@
-"""What the documents say of containers after a restart of the daemon."""
+"""The power state recorded for containers after a daemon restart."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -25,7 +25,7 @@ ROOT = {"root": {"type": "disk", "path": "/", "pool": "default"}}
 
 
 def _make(draft: Draft) -> None:
-    """Two containers that ran when the daemon ended."""
+    """Create two containers that were running when the daemon exited."""
     draft.put(POOLS, "p1", Pool(name="default", driver="dir"))
     draft.name(KIND, "default", "p1")
     profile_rules.create(draft, Profile(name="default", devices=ROOT))
@@ -45,7 +45,7 @@ async def _node(tmp_path: Path, nursery: trio.Nursery) -> Any:
     return SimpleNamespace(**parts, locks=Locks(), member=1, directory=tmp_path)
 
 
-async def test_a_container_that_runs_again_is_not_reported_stopped(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_running_container_is_not_reported_stopped(tmp_path: Path, nursery: trio.Nursery) -> None:
     node = await _node(tmp_path, nursery)
     reports = Reports(node, {"again": RUNNING, "gone": STOPPED}.__getitem__)
     reports.start(nursery)
@@ -58,10 +58,8 @@ async def test_a_container_that_runs_again_is_not_reported_stopped(tmp_path: Pat
     assert state("again") == RUNNING
 
 
-async def test_a_stop_on_a_full_disk_counts_when_the_start_was_not_reported_either(
-    tmp_path: Path, nursery: trio.Nursery
-) -> None:
-    """By its documents it has ended with the host, and is due to start."""
+async def test_stop_on_full_disk_overrides_unreported_start(tmp_path: Path, nursery: trio.Nursery) -> None:
+    """According to its record, the container went down with the host and would be autostarted."""
     node, paths = await _node(tmp_path, nursery), Paths(tmp_path, "gone")
     reports = Reports(node, lambda _id: STOPPED)
     reports.start(nursery)
@@ -74,8 +72,8 @@ async def test_a_stop_on_a_full_disk_counts_when_the_start_was_not_reported_eith
     assert not paths.kept_down, "the documents say it now"
 
 
-def test_a_report_that_waits_does_not_grow_without_end() -> None:
-    """One that is too large for a change could never be committed."""
+def test_queued_report_has_bounded_size() -> None:
+    """A report that exceeds the transaction size limit could never be committed."""
     report = Report(STOPPED)
     for number in range(1000):
         report = report.followed_by(RUNNING, str(number), None, {}, False)

@@ -1,4 +1,4 @@
-"""The rules of containers as functions from a snapshot to a transaction: names, claims, references, volatile keys."""
+"""Container transaction functions: names, claims, references and volatile keys."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ HOST = rules.Host(1, 7, Range(100_000, 10 * 65_536))
 
 
 class World(Documents):
-    """Documents with two pools and the default profile."""
+    """An in-memory database with two pools and the default profile."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,10 +40,10 @@ class World(Documents):
     def update(self, id: str, **fields: object) -> None:
         old = expand(self.view, id)
         given = {"config": old.local, "devices": old.container.devices, "profiles": old.profiles} | fields
-        self.do(lambda draft: rules.update(draft, id, HOST, **given))  # type: ignore[arg-type]  # any field
+        self.do(lambda draft: rules.update(draft, id, HOST, **given))  # type: ignore[arg-type]  # Accepts any field.
 
     def left(self) -> list[object]:
-        """Names, references and claims of containers, and their documents."""
+        """Return all container records with their names, references and claims."""
         view = self.view
         found: list[object] = list(view.documents("names", f"default/{KIND}"))
         for group in self.state.groups(REFS.name):
@@ -64,7 +64,7 @@ def world() -> World:
     return World()
 
 
-def test_an_empty_value_is_no_value(world: World) -> None:
+def test_empty_config_value_means_unset(world: World) -> None:
     strict, loose = {"limits.memory": "1GB"}, {"limits.memory": "", "user.x": ""}
     world.do(lambda draft: profile_rules.create(draft, Profile(name="strict", config=strict)))
     world.do(lambda draft: profile_rules.create(draft, Profile(name="loose", config=loose)))
@@ -79,7 +79,7 @@ def test_an_empty_value_is_no_value(world: World) -> None:
     assert "limits.memory" not in expand(world.view, "c1").config
 
 
-def test_a_profile_may_get_a_root_disk_that_its_containers_do_not_rely_on(world: World) -> None:
+def test_profile_root_disk_can_change_unless_container_relies_on_it(world: World) -> None:
     world.do(lambda draft: profile_rules.create(draft, Profile(name="p")))
     world.create("own", devices=ROOT, profiles=["p"])
 
@@ -110,7 +110,7 @@ def test_imported_unsupported_keys_are_kept_and_do_not_block_edits(world: World)
         world.do(lambda draft: profile_rules.create(draft, Profile(name="typo", config={"cluod-init.user-data": "x"})))
 
 
-def test_a_nic_may_name_its_network(world: World) -> None:
+def test_nic_network_property_resolves_to_parent(world: World) -> None:
     nic = {"type": "nic", "network": "lxdbr0", "name": "eth0"}
     world.create("c1", devices={"eth0": nic})
     found = expand(world.view, "c1")
@@ -123,17 +123,17 @@ def test_a_nic_may_name_its_network(world: World) -> None:
 
 
 @pytest.mark.parametrize("name", ["a", "A1", "a-b", "c" * 63])
-def test_names_that_are_hostnames(name: str) -> None:
+def test_valid_hostname_is_accepted_as_name(name: str) -> None:
     configuration.check_name(name)
 
 
 @pytest.mark.parametrize("name", ["", "1a", "-a", "a-", "a.b", "a_b", "ä", "c" * 64, "a\n"])
-def test_names_that_are_not(name: str) -> None:
+def test_invalid_hostname_is_rejected_as_name(name: str) -> None:
     with pytest.raises(NodeError, match=r"^Container name isn't a valid hostname\.$"):
         configuration.check_name(name)
 
 
-def test_a_name_is_drawn_that_nobody_bears() -> None:
+def test_generated_name_must_be_unused() -> None:
     assert creation.draw_name(lambda name: False).count("-") == 1
     with pytest.raises(NodeError, match="after 100 tries"):
         creation.draw_name(lambda name: True)
@@ -157,17 +157,17 @@ def test_instance_types() -> None:
 # Creation
 
 
-def test_a_new_container_has_its_volatile_keys(world: World) -> None:
+def test_new_container_has_volatile_keys(world: World) -> None:
     world.create("c1")
     found = expand(world.view, "c1")
     assert found.container.phase == "created" and found.container.pool == "default"
     keys = found.status.volatile
     assert keys["volatile.eth0.name"] == "eth0" and keys["volatile.eth0.hwaddr"].startswith("00:16:3e:")
     assert keys["volatile.apply_template"] == "create" and keys["volatile.last_state.idmap"] == "[]"
-    assert decode(keys["volatile.idmap.next"]) == HOST.range.whole()  # type: ignore[union-attr]  # it has one
+    assert decode(keys["volatile.idmap.next"]) == HOST.range.whole()  # type: ignore[union-attr]  # HOST has a range.
 
 
-def test_addresses_are_never_drawn_twice(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_generated_mac_addresses_are_unique(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     drawn = iter([b"\0\0\1", b"\0\0\1", b"\0\0\2"])
     monkeypatch.setattr("secrets.token_bytes", lambda count: next(drawn))
     for id in ("c1", "c2"):
@@ -176,7 +176,7 @@ def test_addresses_are_never_drawn_twice(world: World, monkeypatch: pytest.Monke
     assert addresses == ["00:16:3e:00:00:01", "00:16:3e:00:00:02"]
 
 
-def test_isolated_maps_are_disjoint_and_come_back(world: World) -> None:
+def test_isolated_idmaps_are_disjoint_and_reused(world: World) -> None:
     isolated = {"security.idmap.isolated": "true"}
     for id in ("c1", "c2"):
         world.create(id, config=isolated)
@@ -190,7 +190,7 @@ def test_isolated_maps_are_disjoint_and_come_back(world: World) -> None:
         world.create("c5", config=isolated | {"security.idmap.size": str(9 * 65_536)})
 
 
-def test_a_host_without_ids_runs_privileged_containers_only(world: World) -> None:
+def test_host_without_id_range_allows_only_privileged_containers(world: World) -> None:
     bare = rules.Host(1, 7, None)
     wanted = rules.Wanted("c1")
     with pytest.raises(NodeError, match="^LXD doesn't have a uid/gid allocation"):
@@ -200,7 +200,7 @@ def test_a_host_without_ids_runs_privileged_containers_only(world: World) -> Non
     assert expand(world.view, "c1").status.volatile["volatile.idmap.next"] == "[]"
 
 
-def test_who_gave_a_pending_container_up_is_told(world: World) -> None:
+def test_confirming_aborted_container_raises_not_found(world: World) -> None:
     world.do(lambda draft: rules.reserve(draft, "c1", rules.Wanted("c1"), HOST, "op"))
     world.do(lambda draft: rules.forget(draft, "c1"))
     with pytest.raises(NotFound):
@@ -208,21 +208,21 @@ def test_who_gave_a_pending_container_up_is_told(world: World) -> None:
     assert world.left() == []
 
 
-# Changes
+# Updates
 
 
-def test_what_says_how_the_disk_is_survives_a_put_that_leaves_it_out(world: World) -> None:
+def test_put_preserves_omitted_idmap_and_last_state_keys(world: World) -> None:
     world.create("c1")
     before = expand(world.view, "c1").status.volatile
     world.update("c1", config={"user.a": "1"})
     after = expand(world.view, "c1").status.volatile
     kept = {key for key in before if key.startswith(("volatile.last_state.", "volatile.idmap."))}
     assert kept and {key: after[key] for key in kept} == {key: before[key] for key in kept}
-    assert after["volatile.eth0.hwaddr"] != before["volatile.eth0.hwaddr"]  # Dropped keys are drawn anew.
+    assert after["volatile.eth0.hwaddr"] != before["volatile.eth0.hwaddr"]  # Dropped keys are regenerated.
     assert "volatile.apply_template" not in after
 
 
-def test_a_nic_that_goes_gives_its_address_back(world: World) -> None:
+def test_removing_nic_releases_mac_address(world: World) -> None:
     world.create("c1")
     claimed = list(world.view.documents(CLAIMS.name, volatile.MACS))
     world.update("c1", devices={"eth0": {"type": "none"}})
@@ -231,7 +231,7 @@ def test_a_nic_that_goes_gives_its_address_back(world: World) -> None:
     assert "volatile.eth0.hwaddr" not in expand(world.view, "c1").status.volatile
 
 
-def test_root_disks_stay_where_they_are(world: World) -> None:
+def test_update_cannot_change_root_disk_pool(world: World) -> None:
     world.do(lambda draft: profile_rules.create(draft, Profile(name="bare")))
     other = {"root": {"type": "disk", "path": "/", "pool": "other"}}
     world.do(lambda draft: profile_rules.create(draft, Profile(name="other", devices=other)))
@@ -246,7 +246,7 @@ def test_root_disks_stay_where_they_are(world: World) -> None:
             world.update("c1", **fields)
 
 
-def test_transitions_change_the_status_and_nothing_else(world: World) -> None:
+def test_state_transition_changes_only_status(world: World) -> None:
     world.create("c1")
     revision = world.view.revision(CONTAINERS, "c1")
     world.do(lambda draft: rules.transition(draft, "c1", RUNNING, used_at=5.0, last_state__power="RUNNING"))
@@ -258,7 +258,7 @@ def test_transitions_change_the_status_and_nothing_else(world: World) -> None:
     assert world.view.revision(CONTAINERS, "c1") == revision
 
 
-def test_the_templates_for_another_name_wait_for_those_of_a_new_container(world: World) -> None:
+def test_rename_keeps_pending_create_templates(world: World) -> None:
     world.create("c1")
     for name, trigger in (("c2", "create"), ("c3", "rename")):
         world.do(lambda draft, name=name: rules.rename(draft, "c1", name))
@@ -280,7 +280,7 @@ def test_the_templates_for_another_name_wait_for_those_of_a_new_container(world:
         max_size=12,
     )
 )
-def test_references_equal_a_full_scan(steps: list[tuple[str, str, list[str]]]) -> None:
+def test_profile_references_match_full_scan(steps: list[tuple[str, str, list[str]]]) -> None:
     world = World()
     for name in ("x", "y"):
         world.do(lambda draft, name=name: profile_rules.create(draft, Profile(name=name)))
@@ -306,18 +306,18 @@ def test_references_equal_a_full_scan(steps: list[tuple[str, str, list[str]]]) -
     assert world.left() == []
 
 
-def test_a_container_is_taken_over_though_its_member_was_lost_while_it_moved(world: World) -> None:
+def test_abandoned_move_can_be_superseded_by_takeover(world: World) -> None:
     world.create("c1")
     world.do(lambda draft: move_rules.begin(draft, "c1", "c1", "first"))
     with pytest.raises(NodeError, match="busy running a move operation"):
         world.do(lambda draft: move_rules.begin(draft, "c1", "c1", "second"))
     world.do(lambda draft: move_rules.begin(draft, "c1", "c1", "second", is_abandoned=True))
-    with pytest.raises(NodeError, match="was given up"):
+    with pytest.raises(NodeError, match="was aborted"):
         world.do(lambda draft: move_rules.complete(draft, "c1", "c1", "first", rules.Host(2, 7, HOST.range)))
     world.do(lambda draft: move_rules.complete(draft, "c1", "c1", "second", rules.Host(3, 7, HOST.range)))
 
 
-def test_processes_move_only_to_where_their_name_and_ids_stay_the_same(world: World) -> None:
+def test_live_move_requires_same_name_and_idmap(world: World) -> None:
     world.create("c1", config={"security.idmap.isolated": "true"})
     world.do(lambda draft: rules.transition(draft, "c1", RUNNING))
     with pytest.raises(NodeError, match="Container is running. Stop it first"):
@@ -326,13 +326,13 @@ def test_processes_move_only_to_where_their_name_and_ids_stay_the_same(world: Wo
         world.do(lambda draft: move_rules.begin(draft, "c1", "c2", "op", live=True))
     world.do(lambda draft: move_rules.begin(draft, "c1", "c1", "op", live=True))
     elsewhere = rules.Host(2, 7, Range(500_000, 10 * 65_536))
-    with pytest.raises(NodeError, match="their user ids on the host .* would be others there"):
+    with pytest.raises(NodeError, match="its ID map on the source member .* differs from the one on the target"):
         world.do(lambda draft: move_rules.complete(draft, "c1", "c1", "op", elsewhere, live=True))
     world.do(lambda draft: move_rules.complete(draft, "c1", "c1", "op", rules.Host(2, 7, HOST.range), live=True))
     assert expand(world.view, "c1").container.member == 2
 
 
-def test_an_update_that_is_taken_back_brings_back_no_templates_that_were_applied(world: World) -> None:
+def test_update_rollback_does_not_restore_applied_templates(world: World) -> None:
     world.create("c1")
     old = expand(world.view, "c1")
     world.update("c1", description="refused")
@@ -343,7 +343,7 @@ def test_an_update_that_is_taken_back_brings_back_no_templates_that_were_applied
     assert found.container == old.container and "volatile.apply_template" not in found.config
 
 
-def test_an_update_that_is_taken_back_leaves_a_container_with_who_has_taken_it_over(world: World) -> None:
+def test_update_rollback_does_not_undo_takeover(world: World) -> None:
     world.create("c1")
     old = expand(world.view, "c1")
     world.update("c1", description="refused")

@@ -1,9 +1,9 @@
-"""What liblxc asks of CRIU, put right."""
+"""The wrapper that corrects the arguments that liblxc passes to CRIU."""
 
 from lxdnode.drivers.runtime.front import Settings, correct
 
 
-def test_a_restored_container_gets_its_groups_and_what_waits_for_it() -> None:
+def test_restore_cgroup_and_external_arguments_are_rewritten() -> None:
     settings = Settings({"veth[eth0]:": "netdev[eth0]:in1", "console:": "console:/dev/pts/3"}, ["--inherit-fd", "x"])
     asked = ["restore", "--cgroup-root", "cpu:/c", "--cgroup-root", "pids,io:/c", "-v4", "/c", "-v4"]
     asked += ["--external", "veth[eth0]:veth1@br0", "--ext-mount-map", "console:", "--external", "veth[eth1]:v"]
@@ -13,5 +13,5 @@ def test_a_restored_container_gets_its_groups_and_what_waits_for_it() -> None:
     ]
 
 
-def test_questions_to_criu_stay_as_they_are() -> None:
+def test_version_query_is_passed_through() -> None:
     assert correct(["--version"], Settings({}, ["--inherit-fd", "x"])) == ["--version"]

@@ -1,4 +1,4 @@
-"""What whoever reaches the debug server can have the daemon keep."""
+"""The debug server must not let its clients exhaust resources or crash the daemon."""
 
 import subprocess
 import sys
@@ -43,14 +43,14 @@ async def _serving() -> AsyncIterator[int]:
         nursery.cancel_scope.cancel()
 
 
-async def test_http_2_is_not_spoken() -> None:
-    """Each of its streams kept a body of 16 MB, for as long as the client gave no room for the answer."""
+async def test_http_2_is_rejected() -> None:
+    """Regression: each HTTP/2 stream held a 16 MB body for as long as the client withheld flow-control credit."""
     async with _serving() as port, await trio.open_tcp_stream("127.0.0.1", port) as stream:
         await stream.send_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
         assert (await stream.receive_some()).startswith(b"HTTP/1.1 4")
 
 
-async def test_connections_do_not_take_all_descriptors() -> None:
+async def test_connection_count_is_limited() -> None:
     async with _serving() as port:
         async with AsyncExitStack() as opened:
             before = psutil.Process().num_fds()
@@ -62,5 +62,5 @@ async def test_connections_do_not_take_all_descriptors() -> None:
             assert b"goroutine" in (await Client(stream).ask("GET", "/debug/pprof/")).body
 
 
-def test_a_profile_of_memory_that_ends_while_an_image_is_unpacked_does_not_end_the_process() -> None:
+def test_stopping_memory_profile_during_decompression_does_not_crash() -> None:
     assert subprocess.run([sys.executable, "-c", _UNPACKING], timeout=60).returncode == 0

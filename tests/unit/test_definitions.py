@@ -1,4 +1,4 @@
-"""The life of definitions (networks, pools) as their documents show it: phases, parts and members that come and go."""
+"""The state machine of cluster-wide networks and pools: phases, per-member state and membership changes."""
 
 import random
 
@@ -16,7 +16,7 @@ from tests.harness.documents import Documents
 
 
 class World(Documents):
-    """Three members that serve, and what is defined."""
+    """An in-memory database with three members and helpers for the pool state machine."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -61,7 +61,7 @@ def world() -> World:
     return World()
 
 
-def test_it_is_created_when_those_that_can_be_reached_have_made_it(world: World) -> None:
+def test_pool_is_created_when_reachable_members_report(world: World) -> None:
     id = world.begin()
     assert world.pool(id).phase == "creating" and rules.status(world.pool(id)) == "Pending"
     world.report(id, 1)
@@ -73,13 +73,13 @@ def test_it_is_created_when_those_that_can_be_reached_have_made_it(world: World)
     assert world.pool(id).part(3).state == "pending"
 
 
-def test_a_member_that_fails_is_named_and_all_remove_their_parts(world: World) -> None:
+def test_member_failure_rolls_back_creation_everywhere(world: World) -> None:
     id = world.begin()
     world.report(id, 1)
     world.report(id, 2, "no room")
     assert world.finish(id) == {"m2": "no room"}
     assert world.pool(id).phase == "deleting" and world.view.find(NOUN.kind, "p") is None
-    again = world.begin()  # the name is free at once
+    again = world.begin()  # The name is free immediately.
     assert again != id
     for number in (3, 1, 2):
         assert world.exists(id)
@@ -87,7 +87,7 @@ def test_a_member_that_fails_is_named_and_all_remove_their_parts(world: World) -
     assert not world.exists(id) and world.exists(again)
 
 
-def test_one_that_was_away_and_then_fails_is_errored_alone(world: World) -> None:
+def test_late_failure_of_offline_member_affects_only_that_member(world: World) -> None:
     id = world.begin()
     world.report(id, 1)
     world.finish(id, 1)
@@ -97,7 +97,7 @@ def test_one_that_was_away_and_then_fails_is_errored_alone(world: World) -> None
     assert rules.status(world.pool(id)) == "Created"
 
 
-def test_the_two_step_way_needs_every_member(world: World) -> None:
+def test_two_step_creation_requires_every_member(world: World) -> None:
     world.define(1, source="/a")
     world.define(2)
     with pytest.raises(Invalid, match="The storage pool already defined on node m2"):
@@ -118,7 +118,7 @@ def test_the_two_step_way_needs_every_member(world: World) -> None:
         world.begin()
 
 
-def test_what_was_only_defined_goes_at_once(world: World) -> None:
+def test_pending_pool_is_deleted_immediately(world: World) -> None:
     world.define(1)
     (id, _pool), *_others = world.view.all(POOLS)
     assert rules.locations(world.pool(id), world.view) == ["m1"]
@@ -126,14 +126,14 @@ def test_what_was_only_defined_goes_at_once(world: World) -> None:
     assert not world.exists(id)
 
 
-def test_one_member_alone_takes_its_own_keys(world: World) -> None:
+def test_single_member_accepts_member_specific_keys(world: World) -> None:
     for number in (2, 3):
         world.member(number, "removed")
     id = world.begin(source="/a", **{"user.x": "y"})
     assert world.pool(id).config == {"user.x": "y"} and world.pool(id).part(1).config == {"source": "/a"}
 
 
-def test_a_joining_member_gets_its_part_and_one_that_leaves_is_not_waited_for(world: World) -> None:
+def test_joining_member_is_added_and_removed_member_is_not_awaited(world: World) -> None:
     id = world.begin()
     world.member(4, "joining")
     world.do(lambda draft: rules.add_member(NOUN, draft, 4, lambda name: {"source": "/d", "x": "", "user.a": "b"}))
@@ -148,7 +148,7 @@ def test_a_joining_member_gets_its_part_and_one_that_leaves_is_not_waited_for(wo
     assert not world.exists(id)
 
 
-def test_a_change_is_a_new_version_that_members_report(world: World) -> None:
+def test_update_creates_version_that_members_must_report(world: World) -> None:
     id = world.begin()
     for number in (1, 2, 3):
         world.report(id, number)
@@ -159,13 +159,13 @@ def test_a_change_is_a_new_version_that_members_report(world: World) -> None:
     assert rules.failures(world.pool(id), world.view, [1, 2, 3]) == {"m2": "cannot"}
 
 
-def test_a_change_that_a_member_cannot_put_in_force_is_taken_back(world: World) -> None:
+def test_update_is_rolled_back_if_a_member_fails(world: World) -> None:
     id = world.begin(**{"rsync.bwlimit": "1"})
     for number in (1, 2, 3):
         world.report(id, number)
     world.finish(id)
     world.do(lambda draft: rules.change(NOUN, draft, id, "d", {"rsync.bwlimit": "2"}, acts=True))
-    with pytest.raises(Unavailable, match="The pool p is being changed by somebody else"):
+    with pytest.raises(Unavailable, match="The pool p is being updated by another request"):
         world.do(lambda draft: rules.change(NOUN, draft, id, "e", {"rsync.bwlimit": "3"}, acts=True))
     world.report(id, 2, "cannot")
     assert world.finish(id) == {"m2": "cannot"}
@@ -176,8 +176,8 @@ def test_a_change_that_a_member_cannot_put_in_force_is_taken_back(world: World) 
 
 
 @given(seed=st.integers(0, 2**32))
-def test_in_any_order_it_ends_whole_or_gone(seed: int) -> None:
-    """Members fail, are removed, report late or twice: in the end the definition is created everywhere or nowhere."""
+def test_any_event_order_ends_created_or_deleted(seed: int) -> None:
+    """Members may fail, be removed, or report late or twice. The pool ends up created everywhere or nowhere."""
     dice, world = random.Random(seed), World()
     id = world.begin()
     acting = [1, 2, 3]
@@ -208,7 +208,7 @@ def test_in_any_order_it_ends_whole_or_gone(seed: int) -> None:
 
 
 def _settle(world: World, id: str, acting: list[int]) -> None:
-    """What the reconcilers and the leader do until nothing is left to do."""
+    """Run the steps of the reconcilers and the leader until no work remains."""
     for _ in range(3):
         for number in acting:
             if world.exists(id) and world.pool(id).phase == "deleting":
@@ -220,7 +220,7 @@ def _settle(world: World, id: str, acting: list[int]) -> None:
             world.forget(id, None)
 
 
-def test_a_name_of_another_kind_is_no_matter(world: World) -> None:
+def test_names_are_unique_per_entity_type(world: World) -> None:
     world.do(lambda draft: draft.name(MEMBER, "p", "9"))
     world.begin()
     with pytest.raises(AlreadyExists):

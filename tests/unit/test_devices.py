@@ -1,4 +1,4 @@
-"""Devices as pure values: addresses of proxies, rates of disks, what stays plugged, and what was noted of it."""
+"""Device logic without a host: proxy addresses, I/O limits, live updates and persisted state."""
 
 import socket
 from importlib import import_module
@@ -32,28 +32,28 @@ V2 = Layout({}, Path("/sys/fs/cgroup"), frozenset({"io"}))
         ("unix:@a", [Address("unix", "@a", 0)]),
     ],
 )
-def test_addresses_of_proxies(text: str, found: list[Address]) -> None:
+def test_proxy_address_parsing(text: str, found: list[Address]) -> None:
     assert proxy.parse(text) == found
 
 
 @pytest.mark.parametrize("text", ["tcp", "tcp:1.1.1.1", "tcp:1.1.1.1:", "tcp:1.1.1.1:a", "tcp:1.1.1.1:70000", "x:1:1"])
-def test_wrong_addresses_of_proxies(text: str) -> None:
+def test_invalid_proxy_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         proxy.parse(text)
 
 
-def test_abstract_sockets_and_addresses_as_the_kernel_takes_them() -> None:
+def test_proxy_address_converts_to_socket_address() -> None:
     assert Address("unix", "@a", 0).target == "\0a"
     assert Address("tcp", "::1", 80).target == ("::1", 80)
 
 
-def test_rates_of_a_disk_are_bytes_or_operations() -> None:
+def test_disk_limits_are_bytes_or_iops() -> None:
     assert limits.parse_rates("10MB", "20iops", "") == Rates(read=10_000_000, writes=20)
     assert limits.parse_rates("10MB", "20iops", "1kB") == Rates(read=1000, write=1000)
     assert limits.parse_rates("", "", "") == Rates()
 
 
-def test_disks_on_one_device_share_the_mean_of_their_rates() -> None:
+def test_disk_limits_on_same_block_device_are_averaged() -> None:
     rates = {"8:0": [Rates(read=100), Rates(read=300, writes=7)]}
     values = {setting.file.removeprefix("blkio.throttle."): setting.value for setting in limits.disk_rates(V1, rates)}
     assert values == {
@@ -66,7 +66,7 @@ def test_disks_on_one_device_share_the_mean_of_their_rates() -> None:
     assert limits.disk_rates(V2, {"8:0": []})[0].value == "8:0 rbps=max wbps=max riops=max wiops=max"
 
 
-def test_network_priority_is_set_on_every_interface_where_the_kernel_can() -> None:
+def test_network_priority_is_set_on_all_interfaces_with_cgroup_v1() -> None:
     found = limits.network_priority(V1, "5")
     assert {setting.value for setting in found} == {f"{name} 5" for _, name in socket.if_nameindex()}
     assert limits.network_priority(V2, "5") == []
@@ -86,12 +86,14 @@ def plug(**entry: str) -> Plug:
         ({"type": "disk", "path": "/a"}, {"type": "disk", "path": "/a", "readonly": "true"}, False),
     ],
 )
-def test_only_a_change_in_place_leaves_a_device_plugged(old: dict[str, str], new: dict[str, str], stays: bool) -> None:
+def test_only_live_updatable_changes_keep_device_attached(
+    old: dict[str, str], new: dict[str, str], stays: bool
+) -> None:
     assert Plugged(old, []).stays(new) is stays
     assert Plugged(old, []).stays({}) is False
 
 
-def test_what_is_plugged_survives_its_note(tmp_path: Path) -> None:
+def test_attached_devices_round_trip_through_state_file(tmp_path: Path) -> None:
     address = Address("unix", "/s", 0)
     plugged = {
         "a/b": Plugged({"type": "nic"}, [Nic("eth0", "veth1", "br0", "00:16:3e:00:00:01", type="macvlan")]),
@@ -105,8 +107,8 @@ def test_what_is_plugged_survives_its_note(tmp_path: Path) -> None:
     assert load_plugged(tmp_path / "none") == {}
 
 
-def test_a_type_is_in_the_table_and_in_a_test_of_real_containers() -> None:
-    """The checklist of CONTRIBUTING.md: a type that is not in the table could not be used."""
+def test_every_device_type_is_registered_and_integration_tested() -> None:
+    """Enforces the checklist in CONTRIBUTING.md: an unregistered device type cannot be used."""
     files = [file.stem for file in Path(proxy.__file__).parent.glob("*.py")]
     values = [value for file in files for value in vars(import_module(f"lxdnode.drivers.devices.{file}")).values()]
     assert {value.name for value in values if isinstance(value, DeviceType)} == DEVICE_TYPES.keys()
@@ -114,14 +116,14 @@ def test_a_type_is_in_the_table_and_in_a_test_of_real_containers() -> None:
     assert [name for name in DEVICE_TYPES if f'"type": "{name}"' not in tests] == []
 
 
-def test_every_type_declares_what_changes_in_place() -> None:
+def test_device_types_declare_live_updatable_keys() -> None:
     changes = {"nic": ("limits.ingress", "limits.max", "ipv4.address"), "disk": ("size", "limits.read"), "proxy": ()}
     for kind, keys in changes.items():
         assert all(DEVICE_TYPES[kind].is_live(key) for key in (*keys, "user.x"))
     assert not DEVICE_TYPES["proxy"].is_live("listen") and not DEVICE_TYPES["disk"].is_live("source")
 
 
-def test_an_infiniband_address_keeps_what_says_where_it_is() -> None:
+def test_short_infiniband_address_keeps_existing_prefix() -> None:
     present = ":".join(f"{number:02x}" for number in range(20))
     new = "fe:80:00:00:00:00:00:01"
     assert complete(new, present) == "00:01:02:03:04:05:06:07:08:09:0a:0b:" + new

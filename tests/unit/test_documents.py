@@ -1,4 +1,4 @@
-"""Typed documents: drafts become transactions, names are unique, and fields from the future are kept."""
+"""Typed tables and transactions: unique names, claims, conflicts and preservation of unknown fields."""
 
 import time
 
@@ -39,33 +39,33 @@ def with_thing(**fields: object) -> State:
     return commit(state, draft)
 
 
-def test_what_was_put_is_read_back_by_name() -> None:
+def test_record_is_read_back_by_name() -> None:
     id, thing = View(with_thing(config={"a": "1"})).named(THINGS, "one")
     assert (id, thing.config) == ("1", {"a": "1"})
     with pytest.raises(NotFound, match="not found"):
         View(State()).named(THINGS, "one")
 
 
-def test_a_name_is_given_once() -> None:
+def test_duplicate_name_is_rejected() -> None:
     draft = Draft(with_thing())
     with pytest.raises(AlreadyExists):
         draft.name("thing", "one", "2")
 
 
 @pytest.mark.parametrize("name", ["", "/", "a//", "/a", "a//b", ".", "a/..", "a\nb", "a\0", "\x7f"])
-def test_what_no_request_could_reach_is_no_name(name: str) -> None:
+def test_name_unreachable_by_url_is_rejected(name: str) -> None:
     with pytest.raises(Invalid, match="Invalid name"):
         Draft(State()).name("thing", name, "1")
 
 
 @pytest.mark.parametrize("name", ["a", "a/b", "a/b/", ".a", "a.b..c", "ä ö", "a\\b", "%2F"])
-def test_all_else_is_one(name: str) -> None:
+def test_unusual_but_reachable_name_is_accepted(name: str) -> None:
     draft = Draft(State())
     draft.name("thing", name, "1")
     assert commit(State(), draft).get("names", "default/thing", name)
 
 
-def test_of_two_drafts_that_read_the_same_only_the_first_is_committed() -> None:
+def test_second_concurrent_update_conflicts() -> None:
     state = with_thing()
     drafts = [Draft(state), Draft(state)]
     for number, draft in enumerate(drafts):
@@ -78,7 +78,7 @@ def test_of_two_drafts_that_read_the_same_only_the_first_is_committed() -> None:
     assert View(second.state).get(THINGS, "1") == Thing(name="one", config={"by": "0"})
 
 
-def test_peeking_expects_nothing() -> None:
+def test_peek_adds_no_precondition() -> None:
     state = with_thing()
     draft = Draft(state)
     assert draft.peek.get(THINGS, "1") is not None
@@ -86,7 +86,7 @@ def test_peeking_expects_nothing() -> None:
     assert draft.transaction("test", "TEST", 1).expects == ()
 
 
-def test_a_draft_reads_its_own_writes_and_they_are_never_cached() -> None:
+def test_transaction_reads_its_own_uncached_writes() -> None:
     state = with_thing()
     for value in ("x", "y"):
         draft = Draft(state)
@@ -98,7 +98,7 @@ def test_a_draft_reads_its_own_writes_and_they_are_never_cached() -> None:
         assert draft.get(THINGS, "2") is None
 
 
-def test_what_was_decoded_is_forgotten_when_it_is_no_more() -> None:
+def test_decode_cache_is_bounded() -> None:
     things = Table("things", Thing)
     for number in range(5000):
         state = State().put(number + 1, "things", "", str(number), things.encode(Thing(name=f"thing {number}")))
@@ -107,7 +107,7 @@ def test_what_was_decoded_is_forgotten_when_it_is_no_more() -> None:
     assert len(things._cache) <= 1024
 
 
-def test_fields_and_nested_fields_from_the_future_survive_a_change_by_this_version() -> None:
+def test_update_preserves_unknown_fields() -> None:
     future = {
         "name": "one",
         "config": {"old": "1"},
@@ -128,7 +128,7 @@ def test_fields_and_nested_fields_from_the_future_survive_a_change_by_this_versi
     }
 
 
-def test_a_claim_is_held_by_one_owner() -> None:
+def test_claim_has_one_owner() -> None:
     state = State()
     draft = Draft(state)
     draft.claim("ipv4:net", "10.0.0.5", "container:1")
@@ -142,7 +142,7 @@ def test_a_claim_is_held_by_one_owner() -> None:
     commit(state, draft)
 
 
-def test_users_of_an_object_are_its_references() -> None:
+def test_users_are_derived_from_references() -> None:
     state = State()
     draft = Draft(state)
     draft.refer("profile:p", "container:b")
@@ -154,8 +154,8 @@ def test_users_of_an_object_are_its_references() -> None:
     assert View(commit(state, draft)).users("profile:p") == ["container:b"]
 
 
-def test_a_group_is_read_as_fast_however_much_the_draft_has_written_to_others() -> None:
-    """A recovery forgets all containers of the others in one draft, each with its group of snapshots."""
+def test_group_read_time_is_independent_of_other_writes() -> None:
+    """A recovery deletes all other members' containers, each with its snapshot group, in one transaction."""
     draft, began = Draft(State()), time.thread_time()
     for group in map(str, range(15_000)):
         draft.delete(THINGS, "1", group)

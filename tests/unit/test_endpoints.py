@@ -1,4 +1,4 @@
-"""Which key a member has, and by which the others know it: there is always one that is both."""
+"""During key rotation, the key that a member uses must always be one that the cluster trusts."""
 
 import errno
 import os
@@ -41,10 +41,10 @@ async def _alone(tmp_path: Path, nursery: trio.Nursery) -> tuple[SimpleNamespace
     return node, Endpoints(cast(Node, node), cast(Listener, listener))
 
 
-async def test_a_key_that_is_replaced_again_after_a_failure_stays_known(
+async def test_key_stays_trusted_when_failed_rotation_is_retried(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The quorum is lost when the new key is in place already. Who repeats the command had locked the member out."""
+    """Regression: a retry locked the member out if quorum had been lost after the new key was installed."""
     node, endpoints = await _alone(tmp_path, nursery)
     own, store, log = node.own, node.store, cast(Log, node.store.log)
     commit = log.commit
@@ -68,10 +68,10 @@ async def test_a_key_that_is_replaced_again_after_a_failure_stays_known(
 
 
 @pytest.mark.parametrize("fitting", [0, 1, 2])
-def test_a_pair_that_does_not_fit_changes_nothing(
+def test_saving_key_pair_on_full_disk_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fitting: int
 ) -> None:
-    """The new key lay beside the old certificate, and no daemon started before there was room to finish that."""
+    """Regression: the new key was left with the old certificate, and the daemon could not start until space was freed."""
     old, left, opened = keypair.load_or_make(tmp_path, "server"), iter(range(fitting)), os.open
 
     def open_while_it_fits(path: Path, flags: int, mode: int = 0o777) -> int:
@@ -86,10 +86,10 @@ def test_a_pair_that_does_not_fit_changes_nothing(
     assert sorted(path.name for path in tmp_path.iterdir()) == ["server.crt", "server.key"]
 
 
-async def test_a_start_that_is_recorded_late_takes_no_announced_key_back(
+async def test_late_startup_record_keeps_announced_key(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The member went on to a key that nobody knew. Had it died just then, nobody would have let it in again."""
+    """Regression: the member switched to an untrusted key, so a crash at that moment would have locked it out."""
     node, endpoints = await _alone(tmp_path, nursery)
     node.operations, recorded = SimpleNamespace(belong_to=lambda *_: None), trio.Event()
 
@@ -109,10 +109,10 @@ async def test_a_start_that_is_recorded_late_takes_no_announced_key_back(
 
 
 @pytest.mark.parametrize(("obstacle", "is_begun"), [("server.new.new", False), ("server.crt", True)])
-async def test_a_key_that_was_not_saved_is_known_only_if_the_next_start_takes_it(
+async def test_unsaved_key_stays_trusted_only_if_next_start_installs_it(
     tmp_path: Path, nursery: trio.Nursery, obstacle: str, is_begun: bool
 ) -> None:
-    """Whoever had a key that never came was taken for this member."""
+    """Regression: the holder of a key that was never installed could authenticate as this member."""
     (node, endpoints), pair = await _alone(tmp_path, nursery), keypair.make()
     (tmp_path / obstacle).unlink(missing_ok=True)
     (tmp_path / obstacle).mkdir()
@@ -121,9 +121,7 @@ async def test_a_key_that_was_not_saved_is_known_only_if_the_next_start_takes_it
     assert rules.members(node.store.view())[0].next_fingerprint == (pair.fingerprint if is_begun else "")
 
 
-async def test_a_key_of_the_cluster_that_cannot_be_put_in_place_ends_no_daemon(
-    tmp_path: Path, nursery: trio.Nursery
-) -> None:
+async def test_failure_to_install_cluster_key_does_not_stop_daemon(tmp_path: Path, nursery: trio.Nursery) -> None:
     node, endpoints = await _alone(tmp_path, nursery)
     node.notes, before = Notes(tmp_path / "notes"), node.own
     await node.store.transact(lambda draft: draft.put(CLUSTERS, CLUSTER, Cluster(enabled=True)), author="", request="")

@@ -1,4 +1,4 @@
-"""Events: who hears what, in which words, and what happens to those who listen too slowly."""
+"""The events API: message formats, authorization, replay, slow listeners and forwarding between members."""
 
 import base64
 import itertools
@@ -28,7 +28,7 @@ from tests.harness.api import Site, alone, cluster
 
 @asynccontextmanager
 async def listening(site: Site, query: str = "", pair: KeyPair | None = None) -> AsyncIterator["Ear"]:
-    """A websocket on /1.0/events, over TLS with a `pair`."""
+    """Open a websocket to /1.0/events, over TLS if `pair` is given."""
     stream: Any = (await (site.connect() if pair is None else site.dial(pair))).stream
     async with trio.open_nursery() as nursery:
         yield Ear(await wrap_client_stream(nursery, stream, "lxd", f"/1.0/events{query}"))
@@ -41,7 +41,7 @@ class Ear:
         self.socket = socket
 
     async def hear(self, type: str | None = None) -> Any:
-        """The next message (of a type)."""
+        """Return the next event, optionally of one type."""
         with trio.fail_after(5):
             while True:
                 message = msgspec.json.decode(await self.socket.get_message())
@@ -49,7 +49,7 @@ class Ear:
                     return message
 
     async def hear_end(self, id: str) -> Any:
-        """The final event of an operation, as `lxc` waits for it."""
+        """Wait for an operation's final event, as `lxc` does."""
         while True:
             message = await self.hear("operation")
             if message["metadata"]["id"] == id and message["metadata"]["status_code"] >= 200:
@@ -61,7 +61,7 @@ async def for_ever(_: Operation) -> None:
 
 
 async def quietly(_: Operation) -> None:
-    """Work without events of its own."""
+    """An operation body that emits no events."""
 
 
 def begin(site: Site, run: Any = None) -> Operation:
@@ -82,7 +82,7 @@ async def commit_event(site: Site, action: str, **context: str) -> None:
     await site.node.store.transact(rule, author="test", request="TEST")
 
 
-async def test_a_listener_hears_the_life_of_an_operation(tmp_path: Path) -> None:
+async def test_operation_events_cover_every_status_change(tmp_path: Path) -> None:
     async with alone(tmp_path) as site, listening(site, "?type=operation") as ear:
         operation = begin(site)
         heard = [await ear.hear() for _ in range(4)]
@@ -91,7 +91,7 @@ async def test_a_listener_hears_the_life_of_an_operation(tmp_path: Path) -> None
         assert heard[-1]["metadata"] == (await site.ask("GET", operation.url)).metadata
 
 
-async def test_lifecycle_events_come_with_the_transaction_that_means_them(tmp_path: Path) -> None:
+async def test_lifecycle_events_are_emitted_by_transactions(tmp_path: Path) -> None:
     async with alone(tmp_path) as site, listening(site, "?type=lifecycle") as ear:
         await commit_event(site, "container-started")
         await commit_event(site, "container-renamed", new_name="c2")
@@ -102,7 +102,7 @@ async def test_lifecycle_events_come_with_the_transaction_that_means_them(tmp_pa
         assert numbers[0] < numbers[1]
 
 
-async def test_logging_events_have_texts_and_levels_of_four_letters(tmp_path: Path) -> None:
+async def test_logging_events_have_string_context_and_lxd_levels(tmp_path: Path) -> None:
     async with alone(tmp_path) as site, listening(site, "?type=logging") as ear:
         logger: Any = structlog.wrap_logger(structlog.ReturnLogger(), processors=[site.parts.events.logging, _silent])
         for method, level in (("debug", "dbug"), ("info", "info"), ("warning", "warn"), ("error", "eror")):
@@ -111,7 +111,7 @@ async def test_logging_events_have_texts_and_levels_of_four_letters(tmp_path: Pa
             assert message == {"message": "it happened", "level": level, "context": {"count": "3", "member": "None"}}
 
 
-async def test_a_thread_may_log_while_someone_listens(tmp_path: Path) -> None:
+async def test_log_record_from_thread_is_delivered(tmp_path: Path) -> None:
     async with alone(tmp_path) as site, listening(site, "?type=logging") as ear:
         logger: Any = structlog.wrap_logger(structlog.ReturnLogger(), processors=[site.parts.events.logging, _silent])
         await trio.testing.wait_all_tasks_blocked()  # The listener waits for the next record.
@@ -120,7 +120,7 @@ async def test_a_thread_may_log_while_someone_listens(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("query", ["", "?type=logging,operation,lifecycle", "?type=nonsense"])
-async def test_all_types_come_by_default(tmp_path: Path, query: str) -> None:
+async def test_all_event_types_are_sent_by_default(tmp_path: Path, query: str) -> None:
     async with alone(tmp_path) as site, listening(site, query) as ear:
         begin(site)
         assert (await ear.hear("operation"))["metadata"]["description"] == "Working"
@@ -128,14 +128,14 @@ async def test_all_types_come_by_default(tmp_path: Path, query: str) -> None:
         assert (await ear.hear("lifecycle"))["metadata"]["action"] == "container-started"
 
 
-async def test_strangers_may_not_listen(tmp_path: Path) -> None:
+async def test_untrusted_client_cannot_subscribe(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         assert (await (await site.dial()).upgrade("/1.0/events")).status == 403
         assert (await site.ask("GET", "/1.0/events")).status == 400
 
 
 @pytest.mark.parametrize("who", ["client", "member"])
-async def test_who_is_trusted_no_more_hears_no_more(tmp_path: Path, who: str) -> None:
+async def test_revoking_trust_closes_event_stream(tmp_path: Path, who: str) -> None:
     async with cluster(tmp_path, 2) as (site, other):
         pair = make() if who == "client" else other.node.own
         if who == "client":
@@ -161,9 +161,7 @@ def remove_second(draft: Draft) -> None:
     draft.put(MEMBERS, "2", msgspec.structs.replace(found, phase="removed"))
 
 
-async def test_who_is_too_slow_is_closed_and_nobody_waits_for_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_listener_is_closed_without_blocking_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "QUEUE", 8)
     async with alone(tmp_path) as site, listening(site, "?type=operation") as slow, listening(site) as quick:
         for number in itertools.count():
@@ -180,7 +178,7 @@ async def test_who_is_too_slow_is_closed_and_nobody_waits_for_it(
         assert closed.value.reason is not None and closed.value.reason.code == 1008
 
 
-async def test_who_asks_since_an_event_gets_what_followed_it_and_what_comes(tmp_path: Path) -> None:
+async def test_since_replays_missed_events_then_streams(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         async with listening(site, "?type=lifecycle&since=0") as ear:
             await commit_event(site, "first")
@@ -197,7 +195,7 @@ async def test_who_asks_since_an_event_gets_what_followed_it_and_what_comes(tmp_
             assert (await ear.hear("lifecycle"))["metadata"]["action"] == "new"
 
 
-async def test_several_events_of_one_change_have_ids_of_their_own(tmp_path: Path) -> None:
+async def test_events_of_one_transaction_have_distinct_ids(tmp_path: Path) -> None:
     def rule(draft: Draft) -> None:
         for number in range(3):
             draft.event(f"part-{number}", "/1.0/containers/c1")
@@ -213,19 +211,19 @@ async def test_several_events_of_one_change_have_ids_of_their_own(tmp_path: Path
 
 
 @pytest.mark.parametrize("since", ["x", "-1", "1.2.3", "1."])
-async def test_a_wrong_since_is_refused(tmp_path: Path, since: str) -> None:
+async def test_invalid_since_is_rejected(tmp_path: Path, since: str) -> None:
     async with alone(tmp_path) as site:
         assert (await (await site.connect()).upgrade(f"/1.0/events?since={since}")).status == 400
 
 
-async def test_a_reader_that_is_too_slow_goes_on_behind_a_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_reader_gets_gap_event_for_pruned_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "KEPT", 8)
     async with alone(tmp_path) as site:
         since = site.node.log.state.index
         async with listening(site, f"?type=lifecycle&since={since}") as slow:
             for number in range(40):
                 await commit_event(site, "told", number=str(number), long="x" * 100_000)
-            await site.node.log.past.gaps()  # all is on the disk
+            await site.node.log.past.gaps()  # Flushes the history to disk.
             await site.node.log.past.prune(time.time() + 60)
             await commit_event(site, "after")
             heard = [await slow.hear()]
@@ -239,9 +237,7 @@ async def test_a_reader_that_is_too_slow_goes_on_behind_a_gap(tmp_path: Path, mo
     assert heard[place]["id"] == str(gap["to"])
 
 
-async def test_a_slow_reader_loses_nothing_that_the_history_has(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_reader_catches_up_from_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changes, "KEPT", 8)
     async with alone(tmp_path) as site, listening(site, "?type=lifecycle&since=0") as slow:
         for number in range(40):
@@ -250,7 +246,7 @@ async def test_a_slow_reader_loses_nothing_that_the_history_has(
         assert numbers == [str(number) for number in range(40)]
 
 
-async def test_a_listener_that_goes_is_forgotten(tmp_path: Path) -> None:
+async def test_disconnected_listener_is_removed(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         async with listening(site) as ear:
             begin(site)
@@ -261,10 +257,10 @@ async def test_a_listener_that_goes_is_forgotten(tmp_path: Path) -> None:
                 await site.parts.events.changed.wait()
 
 
-# Between members.
+# Forwarding between members
 
 
-async def test_operations_of_other_members_are_heard_with_their_number(tmp_path: Path) -> None:
+async def test_forwarded_operation_events_include_member_number(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as sites, listening(sites[0], "?type=operation") as ear:
         for site in sites[1:]:
             with trio.fail_after(5):
@@ -275,7 +271,7 @@ async def test_operations_of_other_members_are_heard_with_their_number(tmp_path:
             assert message["metadata"]["status"] == "Success"
 
 
-async def test_members_do_not_pass_on_what_they_were_sent(tmp_path: Path) -> None:
+async def test_forwarded_events_are_not_forwarded_again(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as (a, b), listening(a) as ear, listening(b) as other:
         await a.parts.feeds.until_ready(2)
         await b.parts.feeds.until_ready(1)
@@ -288,14 +284,14 @@ async def test_members_do_not_pass_on_what_they_were_sent(tmp_path: Path) -> Non
         assert [message.get("node") for message in seen] == [None, None]
 
 
-async def test_without_listeners_nothing_is_fed_and_nothing_waits(tmp_path: Path) -> None:
+async def test_no_feed_is_opened_without_listeners(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as (a, b):
         with trio.fail_after(1):
             await a.parts.feeds.until_ready(2)
         assert not b.parts.events._listeners
 
 
-async def test_what_a_broken_feed_missed_is_made_good(tmp_path: Path) -> None:
+async def test_feed_recovers_events_missed_while_disconnected(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as (a, b), listening(a, "?type=operation") as ear:
         await a.parts.feeds.until_ready(2)
         done = trio.Event()
@@ -311,7 +307,7 @@ async def test_what_a_broken_feed_missed_is_made_good(tmp_path: Path) -> None:
         assert (await ear.hear_end(operation.id))["metadata"]["status"] == "Success"
 
 
-async def test_operations_of_a_member_that_started_anew_have_failed(tmp_path: Path) -> None:
+async def test_operations_of_restarted_member_fail(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as (a, b), listening(a, "?type=operation") as ear:
         await a.parts.feeds.until_ready(2)
         operation = begin(b, for_ever)
@@ -321,9 +317,9 @@ async def test_operations_of_a_member_that_started_anew_have_failed(tmp_path: Pa
         for connection in list(b.server._connections):
             connection.end()
         end = (await ear.hear_end(operation.id))["metadata"]
-        assert (end["status"], end["err"]) == ("Failure", "member m2 went away")
+        assert (end["status"], end["err"]) == ("Failure", "member m2 restarted or went offline")
         shown = (await a.ask("GET", f"{operation.url}/wait")).metadata
-        assert (shown["status"], shown["err"]) == ("Failure", "member m2 went away")
+        assert (shown["status"], shown["err"]) == ("Failure", "member m2 restarted or went offline")
 
 
 async def _raise_incarnation(site: Site, number: int) -> None:
@@ -335,7 +331,7 @@ async def _raise_incarnation(site: Site, number: int) -> None:
     await site.node.store.transact(rule, author="test", request="TEST")
 
 
-async def test_feeds_stay_a_while_after_the_last_listener(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_feeds_linger_after_last_listener(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feeds, "LINGER", 0.2)
     async with cluster(tmp_path, 2) as (a, b):
         async with listening(a):
@@ -346,7 +342,7 @@ async def test_feeds_stay_a_while_after_the_last_listener(tmp_path: Path, monkey
                 await b.parts.events.changed.wait()
 
 
-async def test_the_list_of_operations_is_that_of_all_members(tmp_path: Path) -> None:
+async def test_operation_list_includes_all_reachable_members(tmp_path: Path) -> None:
     async with cluster(tmp_path, 3) as sites:
         operations = [begin(site, for_ever) for site in sites]
         for site in sites:
@@ -358,7 +354,7 @@ async def test_the_list_of_operations_is_that_of_all_members(tmp_path: Path) -> 
         assert len((await sites[0].ask("GET", "/1.0/operations")).metadata["running"]) == 2
 
 
-async def test_an_operation_that_tells_of_a_name_which_is_no_text_is_heard(tmp_path: Path) -> None:
+async def test_operation_event_with_non_utf8_name_is_delivered(tmp_path: Path) -> None:
     async def work(operation: Operation) -> None:
         operation.progress("fs_progress")("no\udcfftext")
 
@@ -369,10 +365,8 @@ async def test_an_operation_that_tells_of_a_name_which_is_no_text_is_heard(tmp_p
         assert heard["metadata"] == {"fs_progress": "no?text"}
 
 
-async def test_a_feed_whose_member_goes_before_it_has_accepted_is_made_anew(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It waited for as long as anybody listened, and `lxc` for the end of each operation of that member."""
+async def test_feed_reconnects_if_peer_closes_during_handshake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the feed hung while there were listeners, so `lxc` never saw that member's operations finish."""
     ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())
     async with theirs, cluster(tmp_path, 2) as (a, b):
         await theirs.send_eof()

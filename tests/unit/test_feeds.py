@@ -1,4 +1,4 @@
-"""The feed of a member that does not behave."""
+"""Event feeds from a misbehaving member."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -17,8 +17,10 @@ from tests.unit.test_migration_dial import BEGIN, EMPTY
 
 @asynccontextmanager
 async def _fed(directory: Path, patch: pytest.MonkeyPatch, data: bytes, silent: int) -> AsyncIterator[trio.Event]:
-    """The first feed is accepted and gets `data`, and so many connections after it get no word. The event is set when
-    that feed was given up."""
+    """Serve `data` on the first feed connection and leave the next `silent` connections unanswered.
+
+    The yielded event is set when the first feed is closed.
+    """
     pairs = [[trio.SocketStream(end) for end in trio.socket.socketpair()] for _ in range(1 + silent)]
     first, theirs, ended = [ours for ours, _ in pairs], pairs[0][1], trio.Event()
 
@@ -27,7 +29,7 @@ async def _fed(directory: Path, patch: pytest.MonkeyPatch, data: bytes, silent: 
         server.receive_data(bytes(await theirs.receive_some()))
         with suppress(trio.BrokenResourceError):
             await theirs.send_all(server.send(AcceptConnection()) + data)
-            while (heard := await theirs.receive_some()) and heard[0] != 0x88:  # the frame that closes
+            while (heard := await theirs.receive_some()) and heard[0] != 0x88:  # A close frame.
                 pass
         ended.set()
 
@@ -45,16 +47,14 @@ async def _fed(directory: Path, patch: pytest.MonkeyPatch, data: bytes, silent: 
         await end.aclose()
 
 
-async def test_one_that_freezes_right_after_accepting_is_given_up(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_feed_is_closed_if_member_hangs_after_handshake(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feeds, "_PING_EVERY", 0.1)
     monkeypatch.setattr(feeds, "_PONG_LIMIT", 0.1)
     async with _fed(tmp_path, monkeypatch, b"", silent=1) as ended:
         await within(5, ended.is_set)
 
 
-async def test_a_message_of_ever_more_empty_frames_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_feed_is_closed_on_endless_empty_frames(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feeds, "_PING_EVERY", 3600)
     async with _fed(tmp_path, monkeypatch, BEGIN + EMPTY * 70_000, silent=0) as ended:
         await within(20, ended.is_set)

@@ -1,5 +1,7 @@
-"""What images, backups, streams and image servers say is read without holding up the daemon: a few compressed bytes can
-be a text that takes minutes and gigabytes."""
+"""Untrusted images, backups, migration streams and image servers must not stall the daemon.
+
+A few compressed bytes can expand to input that takes minutes and gigabytes to parse.
+"""
 
 import lzma
 from collections.abc import AsyncIterator
@@ -28,25 +30,25 @@ def tarball(path: Path, name: str, text: bytes) -> Path:
 
 
 @pytest.mark.parametrize(("size", "words"), [(30_000, "Architecture isn't supported"), (400_000, "more than 100000")])
-async def test_metadata_of_an_image(tmp_path: Path, size: int, words: str) -> None:
+async def test_large_image_metadata_does_not_block_event_loop(tmp_path: Path, size: int, words: str) -> None:
     image = tarball(tmp_path / "image", "metadata.yaml", b"a: [" + b"a," * size + b"]")
     async with loop_runs():
         with pytest.raises(DriverError, match=words):
             await metadata.read(image)
 
 
-async def test_the_index_of_a_backup(tmp_path: Path) -> None:
+async def test_oversized_backup_index_is_rejected(tmp_path: Path) -> None:
     text = tarball(tmp_path / "backup", "backup/index.yaml", b"a: [" + b"a," * 1_000_000 + b"]").read_bytes()
 
     async def chunks() -> AsyncIterator[bytes]:
         yield text
 
     async with loop_runs():
-        with pytest.raises(Invalid, match="Could not parse the backup's index.yaml: it says more than"):
+        with pytest.raises(Invalid, match="Could not parse the backup's index.yaml: the document has more than"):
             await tarballs.receive(tmp_path / "backups", chunks())
 
 
-async def test_a_file_that_wants_gigabytes_to_be_read_is_refused(tmp_path: Path) -> None:
+async def test_xz_with_huge_dictionary_is_rejected(tmp_path: Path) -> None:
     plain = tarball(tmp_path / "plain", "metadata.yaml", b"architecture: x86_64\ncreation_date: 1\n").read_bytes()
     filters = [{"id": lzma.FILTER_LZMA2, "preset": 0, "dict_size": 1 << 29}]
     (tmp_path / "image").write_bytes(lzma.compress(plain, filters=filters))
@@ -55,7 +57,7 @@ async def test_a_file_that_wants_gigabytes_to_be_read_is_refused(tmp_path: Path)
 
 
 class Source:
-    """The sockets of a source that says one thing."""
+    """Fake websockets of a migration source that sends a fixed message."""
 
     def __init__(self, message: bytes) -> None:
         self._message = message
@@ -68,16 +70,16 @@ class Source:
 
 
 @pytest.mark.parametrize(("size", "words"), [(LARGEST - 100, "snapshots, at most"), (4 * LARGEST, "bytes, at most")])
-async def test_the_header_of_a_migration(size: int, words: str) -> None:
-    message = encode_header(Header()) + b"\x22\x01a" * (size // 3)  # names of snapshots
+async def test_oversized_migration_header_is_rejected(size: int, words: str) -> None:
+    message = encode_header(Header()) + b"\x22\x01a" * (size // 3)  # Snapshot names.
     async with loop_runs():
         with pytest.raises(NodeError, match=words):
             await Sink(cast(Any, Source(message)), print).hear()
 
 
-async def test_a_header_with_text_that_is_none() -> None:
+async def test_migration_header_with_invalid_utf8_is_rejected() -> None:
     message = encode_header(Header(snapshots=(Snapshot("one", {"user.key": "VALUE"}),)))
-    with pytest.raises(NodeError, match="no UTF-8"):
+    with pytest.raises(NodeError, match="not valid UTF-8"):
         await Sink(cast(Any, Source(message.replace(b"VALUE", b"\xff" * 5))), print).hear()
 
 
@@ -90,7 +92,7 @@ async def test_a_header_with_text_that_is_none() -> None:
     ],
     ids=["objects", "names", "escaped"],
 )
-async def test_the_lists_of_an_image_server(listed: str) -> None:
+async def test_oversized_simplestreams_index_is_rejected(listed: str) -> None:
     body = f'{{"index":{{{listed}}}}}'
     async with answering(f"HTTP/1.1 200 OK\r\nContent-Length: {len(body)}\r\n\r\n{body}") as url, loop_runs():
         with pytest.raises(NodeError, match="lists more than can be kept in memory"):
@@ -98,7 +100,7 @@ async def test_the_lists_of_an_image_server(listed: str) -> None:
 
 
 @pytest.mark.parametrize("crumb", ["HTTP/1.1 100 Continue\r\n\r\n", "1\r\nx\r\n"])
-async def test_an_answer_in_crumbs(crumb: str) -> None:
+async def test_fragmented_http_response_does_not_block_event_loop(crumb: str) -> None:
     start = "" if crumb.startswith("HTTP") else "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
     async with answering(start + crumb * 30_000) as url, loop_runs(0.1):
         with pytest.raises(NodeError, match="broke|closed"):

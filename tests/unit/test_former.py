@@ -1,4 +1,4 @@
-"""What a volume was of which no document speaks (`lxd-node adopt`), by its files alone."""
+"""Inferring the ID map of an orphaned volume from its files, for `lxd-node adopt`."""
 
 import os
 from pathlib import Path
@@ -25,8 +25,8 @@ HOST = Range(1000000, 10 * SMALLEST_RANGE)
     ],
     ids=["as they are", "shifted", "a user's", "shifted for an isolated container"],
 )
-def test_the_owners_of_a_custom_volume_are_told_by_its_own(tmp_path: Path, owner: int, shifted: idmap.IdMap) -> None:
-    """Without that, a container that gets the volume would have its files shifted a second time."""
+def test_custom_volume_idmap_is_inferred_from_owner(tmp_path: Path, owner: int, shifted: idmap.IdMap) -> None:
+    """Otherwise the files would be shifted a second time when the volume is attached."""
     os.chown(tmp_path, owner, owner)
     was = former.recall("p", Volume(Kind.CUSTOM, "data"), tmp_path, [], HOST).was
     assert isinstance(was, Custom)
@@ -34,9 +34,7 @@ def test_the_owners_of_a_custom_volume_are_told_by_its_own(tmp_path: Path, owner
 
 
 @pytest.mark.parametrize(("user", "stays"), [(0, True), (999, True), (100000, True), (SMALLEST_RANGE, False)])
-def test_a_recorded_map_stays_unless_the_root_of_an_isolated_container_is_the_owner(
-    tmp_path: Path, user: int, stays: bool
-) -> None:
+def test_recorded_idmap_is_kept_unless_owner_is_isolated_root(tmp_path: Path, user: int, stays: bool) -> None:
     os.chown(tmp_path, HOST.base + user, HOST.base + user)
     recorded = idmap.encode(HOST.whole())
     assert (former._map_on_disk(tmp_path, HOST, recorded) == recorded) is stays

@@ -19,7 +19,7 @@ from lxdnode.node.members import peers
 
 
 async def list_states(monkeypatch: pytest.MonkeyPatch, seconds: Mapping[str, float]) -> set[str]:
-    """Return the containers that get a state, when reading each takes some `seconds`."""
+    """Return the containers whose state is listed, given the `seconds` that reading each one takes."""
 
     async def read(_runner: object, id: str, _outside: object) -> dict[str, Any]:
         await trio.sleep(seconds[id])
@@ -43,7 +43,7 @@ async def test_list_of_300_slow_containers_is_complete(
     assert await list_states(monkeypatch, seconds) == set(seconds)
 
 
-async def test_blocked_containers_are_left_out_without_delaying_the_others(
+async def test_blocked_containers_are_omitted_without_delaying_others(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blocked = {f"blocked{number}": math.inf for number in range(20)}
@@ -73,7 +73,7 @@ async def test_query_waits_for_a_slow_member_that_sends_heartbeats(
 
 
 @pytest.mark.parametrize(("heartbeats_for", "limit"), [(0, 2.2), (10, 12.2), (math.inf, 121)])
-async def test_query_gives_up_on_a_silent_member(
+async def test_query_to_unresponsive_member_times_out(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, heartbeats_for: float, limit: float
 ) -> None:
     with trio.fail_after(limit), pytest.raises(Unavailable, match="Member m2 has not responded to GET /states"):

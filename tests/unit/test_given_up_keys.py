@@ -1,4 +1,4 @@
-"""A stream of Raft does not outlast the key with which it was opened: somebody else may have had that key."""
+"""A Raft connection ends when the key that opened it is replaced, because that key may be compromised."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -19,7 +19,7 @@ from tests.harness.api import Site, cluster
 
 
 async def _accepted(site: Site, other: Site, nursery: trio.Nursery) -> trio.abc.Stream:
-    """The other's end of a link that the first has taken."""
+    """Return the remote end of a Raft connection that `site` has accepted from `other`."""
     ours, theirs = trio.testing.memory_stream_pair()
     peer = Peer(kind="tls", fingerprint=other.node.own.fingerprint)
     nursery.start_soon(Membership(site.node, *[cast(Any, None)] * 4).serve_raft, ours, peer)
@@ -41,7 +41,7 @@ async def _rest_of(stream: trio.abc.Stream) -> bytes:
     return heard
 
 
-async def test_one_that_was_accepted_is_not_heard(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_incoming_connection_is_ignored_after_key_change(tmp_path: Path, nursery: trio.Nursery) -> None:
     async with cluster(tmp_path, 2) as (site, other):
         stream = await _accepted(site, other, nursery)
         await _take_another_key(site)
@@ -50,7 +50,7 @@ async def test_one_that_was_accepted_is_not_heard(tmp_path: Path, nursery: trio.
         assert site.node.log.status().term < 1000
 
 
-async def test_one_that_was_dialled_is_not_heard(tmp_path: Path) -> None:
+async def test_outgoing_connection_breaks_after_key_change(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as (site, _other):
         daemon = _Daemon(site.node.directory, None, Events())
         daemon._peers = site.node.peers
@@ -61,7 +61,7 @@ async def test_one_that_was_dialled_is_not_heard(tmp_path: Path) -> None:
                 await stream.receive_some()
 
 
-async def test_a_removed_member_is_still_told_so(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_removed_member_is_still_notified(tmp_path: Path, nursery: trio.Nursery) -> None:
     async with cluster(tmp_path, 2) as (site, other):
         stream = await _accepted(site, other, nursery)
         await site.node.store.transact(

@@ -1,4 +1,4 @@
-"""Rows of the history: which of them a question selects, what they show, and what they say of gaps."""
+"""History queries: row selection, row content and gap reporting."""
 
 import random
 from collections import deque
@@ -22,7 +22,7 @@ NOON = 1_800_000_000.0
 
 
 class Told:
-    """A history on a disk; each change is a chunk, one second after the one before."""
+    """A history on an in-memory disk, with one chunk per change at one-second intervals."""
 
     def __init__(self) -> None:
         self.state = State(index=1)
@@ -42,7 +42,7 @@ class Told:
         self.after = self.state.index
 
     def skip(self, count: int) -> None:
-        """A snapshot was installed."""
+        """Simulate installing a snapshot that skips `count` entries."""
         self.state = apply(self.state, self.state.index + count, []).state
         self.after = self.state.index
 
@@ -62,7 +62,7 @@ def _profile(name: str, description: str) -> Any:
 
 @pytest.fixture
 def told() -> Told:
-    """Indexes 2 to 21: profiles a and b in turn, by two authors."""
+    """A history with indexes 2 to 21, in which three authors alternately update profiles a and b."""
     made = Told()
     for number in range(20):
         name = "ab"[number % 2]
@@ -74,7 +74,7 @@ def _indexes(found: Found) -> list[int]:
     return [row.index for row in found.entries]
 
 
-def test_the_last_rows_without_since_the_first_with_it(told: Told) -> None:
+def test_limit_returns_last_rows_or_first_rows_after_since(told: Told) -> None:
     assert _indexes(told.ask(limit="3")) == [19, 20, 21]
     assert _indexes(told.ask(since="5", limit="3")) == [6, 7, 8]
     assert _indexes(told.ask(since="18")) == [19, 20, 21]
@@ -82,7 +82,7 @@ def test_the_last_rows_without_since_the_first_with_it(told: Told) -> None:
     assert told.ask().gaps == told.ask(since="3").gaps == []
 
 
-def test_times_are_taken_as_well(told: Told) -> None:
+def test_since_and_until_accept_timestamps(told: Told) -> None:
     moment = datetime.fromtimestamp(NOON + 10, UTC)
     assert _indexes(told.ask(since=moment.isoformat())) == list(range(11, 22))
     assert _indexes(told.ask(since=moment.isoformat().replace("+00:00", ""), limit="2")) == [11, 12]
@@ -90,18 +90,18 @@ def test_times_are_taken_as_well(told: Told) -> None:
 
 
 @pytest.mark.parametrize("object", ["/1.0/profiles/b", "/1.0/profiles/b/", "profiles//id-b", "id-b"])
-def test_rows_of_one_object(told: Told, object: str) -> None:
+def test_filter_by_object(told: Told, object: str) -> None:
     assert _indexes(told.ask(object=object)) == list(range(3, 22, 2))
     told.change(_profile("b", "by the daemon"), request="start")
     assert _indexes(told.ask(object=object))[-1] == 22
     assert told.ask(object="/1.0/profiles/c").entries == []
 
 
-def test_rows_of_one_author(told: Told) -> None:
+def test_filter_by_requestor(told: Told) -> None:
     assert _indexes(told.ask(author="unix:1", since="10")) == [12, 15, 18, 21]
 
 
-def test_a_row_has_the_documents_before_and_after(told: Told) -> None:
+def test_row_has_records_before_and_after(told: Told) -> None:
     (row,) = told.ask(since="3", limit="1").entries
     assert (row.author, row.request, row.at) == ("unix:2", "PUT /1.0/profiles/a", "2027-01-15T08:00:03+00:00")
     (change,) = row.changes
@@ -113,7 +113,7 @@ def test_a_row_has_the_documents_before_and_after(told: Told) -> None:
     assert deleted.after is None and deleted.before["description"] == "18"
 
 
-def test_what_is_secret_or_large_is_not_shown(told: Told) -> None:
+def test_secret_and_large_values_are_hidden(told: Told) -> None:
     told.change(lambda draft: draft.put(SETTINGS, "core.trust_password", Setting(value="hash"), CLUSTER))
     told.change(_profile("a", "x" * LARGE))
     secret, large = told.ask(since="21").entries
@@ -121,7 +121,7 @@ def test_what_is_secret_or_large_is_not_shown(told: Told) -> None:
     assert large.changes[0].after == f"({LARGE + 40} bytes)" and large.changes[0].before["description"] == "18"
 
 
-def test_gaps_are_told_where_they_are(told: Told) -> None:
+def test_gaps_within_queried_range_are_reported(told: Told) -> None:
     told.skip(9)
     told.change(_profile("a", "after"))
     told.change(_profile("a", "the gap"))
@@ -136,12 +136,12 @@ def test_gaps_are_told_where_they_are(told: Told) -> None:
 @pytest.mark.parametrize(
     "values", [{"since": "soon"}, {"until": "1.5x"}, {"until": "9" * 5000}, {"limit": "0"}, {"limit": "9999"}]
 )
-def test_a_wrong_question_is_refused(told: Told, values: dict[str, str]) -> None:
+def test_invalid_query_is_rejected(told: Told, values: dict[str, str]) -> None:
     with pytest.raises(Invalid, match=next(iter(values))):
         told.ask(**values)
 
 
-def test_receipts_are_not_shown(told: Told) -> None:
+def test_commit_markers_are_hidden(told: Told) -> None:
     def rule(draft: Draft) -> None:
         draft.put(RECEIPTS, "id", Mark(), "1")
         _profile("a", "new")(draft)

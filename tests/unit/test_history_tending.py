@@ -1,4 +1,4 @@
-"""When a member looks for what its history lacks."""
+"""When a member scans its history for gaps to backfill."""
 
 from types import SimpleNamespace
 from typing import Any, cast
@@ -18,7 +18,7 @@ from lxdnode.raft.state import State
 
 
 class Others:
-    """Member 2, which nobody can reach, as member 1 sees it."""
+    """A fake of member 1's history service and of its connection to the unreachable member 2."""
 
     def __init__(self) -> None:
         self.age = 0.0
@@ -36,7 +36,7 @@ class Others:
     async def prune(self, _before: float) -> None: ...
 
 
-async def test_all_files_are_read_again_only_when_who_was_missed_is_heard(
+async def test_gaps_are_rescanned_only_when_offline_member_returns(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     draft, two = Draft(State()), Others()

@@ -1,4 +1,4 @@
-"""Control groups of both versions, what limits mean in them, processors and id maps: without touching the host."""
+"""Cgroup v1 and v2 detection, resource limits, CPU balancing and ID maps, without changing the host."""
 
 import os
 from contextlib import ExitStack
@@ -18,26 +18,26 @@ V2 = Layout({}, Path("/cg"), frozenset({"cpu", "memory", "pids", "cpuset"}))
 
 
 def files(settings: list[Setting]) -> dict[str, str]:
-    """The last value of each file."""
+    """Return the last value written to each file."""
     return {setting.file: setting.value for setting in settings}
 
 
-# Control groups
+# Cgroups
 
 
-def test_a_host_without_control_groups_is_told_so(tmp_path: Path) -> None:
-    with pytest.raises(DriverError, match="No control groups are mounted"):
+def test_missing_cgroups_are_an_error(tmp_path: Path) -> None:
+    with pytest.raises(DriverError, match="No cgroups are mounted"):
         detect(tmp_path)
 
 
-def test_version_2_alone_is_found(tmp_path: Path) -> None:
+def test_cgroup_v2_is_detected(tmp_path: Path) -> None:
     (tmp_path / "cgroup.controllers").write_text("cpu memory pids\n")
     layout = detect(tmp_path)
     assert [layout.version(name) for name in ("memory", "pids", "freezer")] == [2, 2, None]
     assert layout.mounts() == {tmp_path}
 
 
-def test_a_hybrid_host_has_each_controller_once(tmp_path: Path) -> None:
+def test_hybrid_layout_assigns_each_controller_one_version(tmp_path: Path) -> None:
     for name in ("memory", "cpu,cpuacct", "systemd", "unified"):
         (tmp_path / name).mkdir()
     (tmp_path / "cpu").symlink_to("cpu,cpuacct")
@@ -47,7 +47,7 @@ def test_a_hybrid_host_has_each_controller_once(tmp_path: Path) -> None:
     assert len(layout.mounts()) == 4
 
 
-def test_the_groups_are_those_that_the_monitor_has_open(tmp_path: Path) -> None:
+def test_cgroups_are_found_through_monitor_descriptors(tmp_path: Path) -> None:
     layout = Layout({"memory": tmp_path / "memory"}, tmp_path / "unified", frozenset({"pids"}))
     assert Groups(layout, os.getpid(), "top.").path("memory", "x") is None
     with ExitStack() as opened:
@@ -59,12 +59,12 @@ def test_the_groups_are_those_that_the_monitor_has_open(tmp_path: Path) -> None:
     assert groups.path("memory", "x") == tmp_path / "memory/outer/top.c1.ab/x"
     assert groups.path("pids", "x") == tmp_path / "unified/outer/top.c1.ab/x"
     assert groups.path("cpu", "x") is None
-    groups.write([Setting("cpu", "x", "1")])  # A controller that the host does not have is skipped.
+    groups.write([Setting("cpu", "x", "1")])  # A missing controller is skipped.
     with pytest.raises(DriverError, match="Failed to set x to 1: No such file"):
         groups.write([Setting("pids", "x", "1")])
 
 
-# Limits (spec/config-keys.md 3)
+# Limits
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,9 @@ def test_the_groups_are_those_that_the_monitor_has_open(tmp_path: Path) -> None:
         (0, "0", "14", "100000", "-1"),
     ],
 )
-def test_cpu_time(allowance: limits.Allowance | None, priority: str, shares: str, period: str, quota: str) -> None:
+def test_cpu_allowance_with_cgroup_v1(
+    allowance: limits.Allowance | None, priority: str, shares: str, period: str, quota: str
+) -> None:
     assert files(limits.cpu_time(V1, allowance, priority)) == {
         "cpu.shares": shares,
         "cpu.cfs_period_us": period,
@@ -86,7 +88,7 @@ def test_cpu_time(allowance: limits.Allowance | None, priority: str, shares: str
     }
 
 
-def test_cpu_time_in_version_2() -> None:
+def test_cpu_allowance_with_cgroup_v2() -> None:
     assert files(limits.cpu_time(V2, (25, 100), "")) == {"cpu.weight": "100", "cpu.max": "25000 100000"}
     assert files(limits.cpu_time(V2, None, "")) == {"cpu.weight": "100", "cpu.max": "max 100000"}
 
@@ -97,7 +99,7 @@ def test_memory_sizes_and_percentages() -> None:
     assert limits.memory_size("30%") == hardware.memory() * 30 // 100
 
 
-def test_memory_limits_of_both_versions() -> None:
+def test_memory_limits_with_cgroup_v1_and_v2() -> None:
     hard = files(limits.memory(V1, 1000, False, "", "", 60))
     assert hard == {
         "memory.limit_in_bytes": "1000",
@@ -118,12 +120,12 @@ def test_memory_limits_of_both_versions() -> None:
     }
 
 
-def test_swap_is_counted_only_where_the_kernel_does(tmp_path: Path) -> None:
+def test_memsw_limit_is_set_when_swap_accounting_exists(tmp_path: Path) -> None:
     (tmp_path / "memory.memsw.limit_in_bytes").touch()
     layout = Layout({"memory": tmp_path}, None, frozenset())
     written = limits.memory(layout, 1000, False, "", "", 60)
     assert [(setting.file.removeprefix("memory."), setting.value) for setting in written] == [
-        ("memsw.limit_in_bytes", "-1"),  # Else the new limit could be above what it may be with swap.
+        ("memsw.limit_in_bytes", "-1"),  # Otherwise the new memory limit could exceed the old memory+swap limit.
         ("limit_in_bytes", "1000"),
         ("memsw.limit_in_bytes", "1000"),
         ("soft_limit_in_bytes", "900"),
@@ -131,18 +133,18 @@ def test_swap_is_counted_only_where_the_kernel_does(tmp_path: Path) -> None:
     ]
 
 
-def test_disks_have_weights_where_the_scheduler_knows_them() -> None:
+def test_disk_weight_is_set_only_if_supported() -> None:
     without = Layout({"blkio": Path("/cg")}, None, frozenset())
     assert limits.disk_weight(without, "3") == []
     assert files(limits.disk_weight(V2, "0")) == {"io.weight": "10"}
-    assert files(limits.disk_weight(V2, "")) == {"io.weight": "100"}  # The kernel's own.
+    assert files(limits.disk_weight(V2, "")) == {"io.weight": "100"}  # The kernel's default.
     assert files(limits.disk_weight(V2, "5")) == {"io.weight": "500"}
 
 
-# Processors
+# CPUs
 
 
-def test_processors_are_read_and_written() -> None:
+def test_cpu_list_parsing_and_rendering() -> None:
     assert limits.parse_cpus("0-2,5\n") == {0, 1, 2, 5}
     assert limits.render_cpus({10, 1, 2}) == "1,2,10"
     assert (
@@ -150,16 +152,14 @@ def test_processors_are_read_and_written() -> None:
         and limits.pinned_cpus("1-1,4", {1, 3}) == {1}
         and limits.pinned_cpus("x", {1}) is None
     )
-    assert limits.pinned_cpus("1-999999999", {0, 1, 2}) == {1, 2}  # Not a set of a billion.
+    assert limits.pinned_cpus("1-999999999", {0, 1, 2}) == {1, 2}  # Must not build a set of a billion.
 
 
 @given(
     st.dictionaries(st.text("abc", min_size=1), st.sampled_from(["", "1", "2", "9", "0", "0-1", "3", "7", "x"])),
     st.sets(st.integers(0, 5), min_size=1),
 )
-def test_each_container_gets_usable_processors_and_as_many_as_it_asks_for(
-    asked: dict[str, str], available: set[int]
-) -> None:
+def test_balancer_assigns_requested_number_of_available_cpus(asked: dict[str, str], available: set[int]) -> None:
     chosen = limits.balance_cpus(asked, available)
     assert chosen.keys() == asked.keys()
     for name, limit in asked.items():
@@ -168,14 +168,14 @@ def test_each_container_gets_usable_processors_and_as_many_as_it_asks_for(
             assert len(chosen[name]) == min(int(limit), len(available))
 
 
-def test_the_least_used_processors_are_taken_first() -> None:
+def test_balancer_prefers_least_used_cpus() -> None:
     assert limits.balance_cpus({"a": "0-0", "b": "1", "c": "1"}, {0, 1, 2}) == {"a": {0}, "b": {1}, "c": {2}}
 
 
-# Id maps (spec/containers.md 14)
+# ID maps
 
 
-def test_the_hosts_range_is_what_both_files_give_root(tmp_path: Path) -> None:
+def test_host_range_requires_matching_subuid_and_subgid(tmp_path: Path) -> None:
     uids, gids = tmp_path / "subuid", tmp_path / "subgid"
     assert idmap.host_range(uids, gids) == Range(1_000_000, 1_000_000_000)
     uids.write_text("lxd:1:70000\nroot:5:10\nroot:100000:70000\n")
@@ -186,7 +186,7 @@ def test_the_hosts_range_is_what_both_files_give_root(tmp_path: Path) -> None:
     assert idmap.host_range(uids, gids) == Range(100_000, 65_536)
 
 
-def test_a_map_is_kept_as_lxds_text() -> None:
+def test_idmap_is_encoded_in_lxd_format() -> None:
     entries = Range(100, 10).whole()
     text = idmap.encode(entries)
     assert text.startswith('[{"Isuid":true,"Isgid":false,"Hostid":100,"Nsid":0,"Maprange":10},')
@@ -213,13 +213,13 @@ def test_ids_are_translated_both_ways() -> None:
         ("uid 1-3 2", "idmap ranges of different sizes uid 1-3 2"),
     ],
 )
-def test_wrong_lines_of_raw_idmap(line: str, words: str) -> None:
+def test_invalid_raw_idmap_line_is_rejected(line: str, words: str) -> None:
     with pytest.raises(ValueError, match=f"^{words}$"):
         idmap.parse_raw(line)
 
 
 @given(st.integers(0, 99), st.integers(1, 20), st.sampled_from(["both", "uid", "gid"]))
-def test_a_raw_entry_cuts_the_map_and_changes_nothing_else(first: int, length: int, kind: str) -> None:
+def test_raw_idmap_entry_changes_only_its_range(first: int, length: int, kind: str) -> None:
     whole = Range(1000, 100).whole()
     line = f"{kind} 5000-{5000 + length - 1} {first}-{first + length - 1}"
     cut = idmap.insert(whole, idmap.parse_raw(line))
@@ -230,6 +230,6 @@ def test_a_raw_entry_cuts_the_map_and_changes_nothing_else(first: int, length: i
         assert gid == (5000 + id - first if inside and kind != "uid" else 1000 + id)
 
 
-def test_a_raw_entry_must_not_use_the_containers_own_ids() -> None:
+def test_raw_idmap_host_id_must_be_outside_subid_range() -> None:
     with pytest.raises(ValueError, match="^Host id is in the range of subids$"):
         idmap.insert(Range(1000, 100).whole(), [Entry(True, False, 1050, 5, 1)])

@@ -1,4 +1,4 @@
-"""The plain form of an image in memory is the image's, and goes when nobody holds it."""
+"""The in-memory cache of decompressed images."""
 
 import gzip
 import os
@@ -8,11 +8,11 @@ from lxdnode.drivers.images.unpack import LIMIT, inflate
 
 
 def descriptors() -> set[str]:
-    """What this process has open."""
+    """Return the targets of this process's open file descriptors."""
     return {os.readlink(path) for path in Path("/proc/self/fd").iterdir() if path.exists()}  # noqa: PTH115
 
 
-def test_a_file_is_inflated_once_and_again_when_it_changes(tmp_path: Path) -> None:
+def test_image_is_cached_until_file_changes(tmp_path: Path) -> None:
     image = tmp_path / "image"
     image.write_bytes(gzip.compress(b"one") + gzip.compress(b"two"))
     first = inflate(image)
@@ -21,10 +21,10 @@ def test_a_file_is_inflated_once_and_again_when_it_changes(tmp_path: Path) -> No
     image.write_bytes(gzip.compress(b"another"))
     second = inflate(image)
     assert second is not None and second.path.read_bytes() == b"another"
-    assert first.path.read_bytes() == b"onetwo"  # Whoever still unpacks it is not disturbed.
+    assert first.path.read_bytes() == b"onetwo"  # An unpack in progress is unaffected.
 
 
-def test_what_is_large_or_broken_is_left_to_tar(tmp_path: Path) -> None:
+def test_large_or_corrupt_image_is_not_cached(tmp_path: Path) -> None:
     large, broken = tmp_path / "large", tmp_path / "broken"
     large.write_bytes(gzip.compress(bytes(LIMIT + 1), compresslevel=1))
     broken.write_bytes(gzip.compress(os.urandom(100_000))[:-50])
@@ -33,6 +33,6 @@ def test_what_is_large_or_broken_is_left_to_tar(tmp_path: Path) -> None:
     assert not [name for name in descriptors() if "memfd:image" in name]
 
 
-def test_a_file_that_is_large_by_its_padding_is_left_to_tar(tmp_path: Path) -> None:
+def test_image_with_large_padding_is_not_cached(tmp_path: Path) -> None:
     (padded := tmp_path / "padded").write_bytes(gzip.compress(b"small") + bytes(LIMIT))
     assert inflate(padded) is None

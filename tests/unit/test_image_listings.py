@@ -1,4 +1,4 @@
-"""What lists of simplestreams mean: which versions count, and who has a name (spec/images.md 8)."""
+"""Interpretation of simplestreams indexes: version selection, aliases and resource limits."""
 
 import time
 
@@ -15,7 +15,7 @@ SERVER = "https://images.example"
 
 
 def version(**combined: str) -> dict[str, object]:
-    """A version with both kinds of root file system."""
+    """Return a product version with both a squashfs and a tarball rootfs."""
     return {
         "items": {
             "1": {"ftype": "lxd.tar.xz", "path": "d/lxd.tar.xz", "size": 10, "sha256": "m", **combined},
@@ -35,7 +35,7 @@ def product(aliases: str = "x", arch: str = "amd64", **more: object) -> dict[str
     return {"aliases": aliases, "arch": arch, "os": "X", "release": "1", **more}
 
 
-def test_a_squashfs_comes_before_a_tarball_and_its_own_hash_before_the_common_one() -> None:
+def test_squashfs_and_its_specific_hash_are_preferred() -> None:
     versions = {"20180720": version(combined_squashfs_sha256=A, combined_rootxz_sha256=B, combined_sha256=C)}
     found = read(product(versions=versions)).find("x")
     assert (found.fingerprint, found.size) == (A, 30)
@@ -49,7 +49,7 @@ def test_a_squashfs_comes_before_a_tarball_and_its_own_hash_before_the_common_on
     assert read(product(versions=tarball)).find("x").files[1].sha256 == "t"
 
 
-def test_the_newest_has_the_name_and_the_others_are_found_by_fingerprint() -> None:
+def test_alias_resolves_to_newest_version() -> None:
     versions = {f"2018072{day}": version(combined_sha256=one) for day, one in ((1, A), (3, B), (2, C))}
     found = read(product(aliases="x,y/z", versions=versions))
     assert {name: found.find(name).fingerprint for name in ("x", "x/amd64", "y/z", "aaa", C)} == {
@@ -57,13 +57,13 @@ def test_the_newest_has_the_name_and_the_others_are_found_by_fingerprint() -> No
     }  # fmt: skip
 
 
-def test_of_two_products_with_one_name_the_newer_has_it() -> None:
+def test_shared_alias_resolves_to_newer_product() -> None:
     old = product(versions={"20180101": version(combined_sha256=A)})
     new = product(versions={"20200101": version(combined_sha256=B)})
     assert read(old, new).find("x/amd64").fingerprint == read(new, old).find("x/amd64").fingerprint == B
 
 
-def test_a_bare_name_is_of_this_machines_architecture(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_alias_without_architecture_uses_host_architecture(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("platform.machine", lambda: "x86_64")
     arm = product(arch="arm64", versions={"20200101": version(combined_sha256=A)})
     intel = product(versions={"20180101": version(combined_sha256=B)})
@@ -72,7 +72,7 @@ def test_a_bare_name_is_of_this_machines_architecture(monkeypatch: pytest.Monkey
     assert found.find("x/arm64").fingerprint == A
 
 
-def test_what_cannot_be_an_image_is_left_out() -> None:
+def test_invalid_versions_are_skipped() -> None:
     no_root = {"items": {"1": {"ftype": "lxd.tar.xz", "path": "p", "size": 1, "sha256": "m", "combined_sha256": A}}}
     versions = {
         "2018": version(combined_sha256=A),
@@ -86,7 +86,7 @@ def test_what_cannot_be_an_image_is_left_out() -> None:
     assert (found.images, found.aliases) == ({}, {})
 
 
-def test_what_is_not_there_or_not_clear_is_refused_in_lxds_words() -> None:
+def test_missing_or_ambiguous_image_gives_lxd_error() -> None:
     versions = {"20180101": version(combined_sha256="1" + A[1:]), "20180102": version(combined_sha256="1" + B[1:])}
     found = read(product(versions=versions))
     with pytest.raises(NodeError, match="^Provided partial image fingerprint matches more than one image$"):
@@ -96,22 +96,22 @@ def test_what_is_not_there_or_not_clear_is_refused_in_lxds_words() -> None:
             found.find(name)
 
 
-def test_ubuntus_names_lose_their_prefix() -> None:
+def test_ubuntu_prefix_is_stripped_on_ubuntu_server() -> None:
     versions = {"20180101": version(combined_sha256=A)}
     ubuntu = read(product(aliases="ubuntu/18.04,18.04", versions=versions), server="https://cloud-images.ubuntu.com/x")
     assert "ubuntu/18.04" not in ubuntu.aliases and ubuntu.find("18.04").fingerprint == A
     assert "ubuntu/18.04" in read(product(aliases="ubuntu/18.04", versions=versions)).aliases
 
 
-def test_a_long_name_of_a_product_takes_no_memory_for_each_version() -> None:
+def test_long_product_name_is_not_copied_per_version() -> None:
     versions = {f"20180101_{number}": version(combined_sha256=f"{number:064}") for number in range(50)}
     found = read(product(os="x" * 2**20, release_title="y" * 2**20, versions=versions))
     assert 0 < sum(len(one.image.properties["description"]) for one in found.images.values() if one.image) < 2**20
 
 
 @pytest.mark.parametrize("key", ["os", "release", "support_eol"])
-def test_a_long_text_of_a_product_takes_no_time_for_each_version(key: str) -> None:
-    """No other thread runs during a sort."""
+def test_long_product_field_is_not_processed_per_version(key: str) -> None:
+    """A sort holds the GIL, so a slow one blocks every thread."""
     count = 50 if key == "support_eol" else 3000
     versions = {f"{2000 + number * 7919 % 3001}0101": version(combined_sha256=A) for number in range(count)}
     products = [product(versions=versions) | {key: "x" * (12 << 20) + end} for end in ("x", "x")]
@@ -120,10 +120,10 @@ def test_a_long_text_of_a_product_takes_no_time_for_each_version(key: str) -> No
     assert time.thread_time() - begun < 1
 
 
-async def test_a_list_that_is_no_text_is_refused_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_index_with_invalid_utf8_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     async def ask(*_arguments: object, limit: int) -> Answer:
         return Answer(200, {}, b'{"products": {"\xff": {}}}')
 
     monkeypatch.setattr(web, "ask", ask)
-    with pytest.raises(NodeError, match="is no list of images"):
+    with pytest.raises(NodeError, match="is not a valid simplestreams image list"):
         await _Lists(SERVER, web.Way()).get("images.json", Products)

@@ -1,4 +1,4 @@
-"""Rules of metadata.yaml (spec/images.md 1)."""
+"""Parsing and validation of an image's metadata.yaml."""
 
 import pytest
 
@@ -20,7 +20,7 @@ templates:
 """
 
 
-def test_scalars_of_properties_stay_the_text_that_was_written() -> None:
+def test_property_scalars_are_kept_as_strings() -> None:
     metadata = parse(_GOOD.encode())
     assert metadata.properties == {"release": "18.04", "version": "010"}
     assert metadata.architecture == "x86_64"
@@ -45,13 +45,13 @@ def test_scalars_of_properties_stay_the_text_that_was_written() -> None:
         ("a: &a [*a]", "Could not parse metadata.yaml: |Architecture"),
     ],
 )
-def test_bad_metadata_is_refused_with_lxds_words(text: str, words: str) -> None:
+def test_invalid_metadata_gives_lxd_error(text: str, words: str) -> None:
     with pytest.raises(DriverError, match=words):
         parse(text.encode())
 
 
 @pytest.mark.parametrize("depth", [101, 49_000])
-def test_a_text_that_is_nested_too_deep_ends_no_daemon(depth: int) -> None:
-    """The first meets our own limit, whatever libyaml has."""
+def test_deeply_nested_yaml_is_rejected(depth: int) -> None:
+    """A depth of 101 exceeds lxd-node's own limit, regardless of libyaml's."""
     with pytest.raises(DriverError, match="nesting depth"):
         parse(b"- " * depth + b"a")

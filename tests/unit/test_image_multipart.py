@@ -1,4 +1,4 @@
-"""Images in multipart: the two halves in their order, and what is none of it."""
+"""Parsing of split images in multipart bodies."""
 
 from collections.abc import AsyncIterator, Iterable
 
@@ -16,7 +16,7 @@ def part(name: str, content: bytes) -> bytes:
 
 
 class Sent(AsyncIterator[bytes]):
-    """A body in chunks."""
+    """A request body that yields the given chunks."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
         self._chunks = iter(chunks)
@@ -28,7 +28,7 @@ class Sent(AsyncIterator[bytes]):
 
 
 async def receive(kind: str, *chunks: bytes) -> tuple[str | None, dict[str, bytes]]:
-    """(file name, bytes by part)."""
+    """Parse a body and return (file name, content by part)."""
     parts: dict[str, bytes] = {}
 
     async def write(name: str, data: bytes) -> None:
@@ -37,13 +37,13 @@ async def receive(kind: str, *chunks: bytes) -> tuple[str | None, dict[str, byte
     return await bodies.receive(kind, Sent(chunks), write), parts
 
 
-async def test_halves_need_no_file_names() -> None:
+async def test_parts_need_no_file_names() -> None:
     body = (part("metadata", b"one") + part("rootfs", b"two")).replace(b'; filename="metadata.file"', b"")
     body = body.replace(b'; filename="rootfs.file"', b"") + b"--XX--\r\n"
     assert await receive(KIND, body) == ("", {"metadata": b"one", "rootfs": b"two"})
 
 
-async def test_one_file_is_all_metadata_and_two_are_told_apart_however_they_are_cut() -> None:
+async def test_unified_and_split_images_parse_at_any_chunk_size() -> None:
     assert await receive("application/octet-stream", b"a", b"b") == (None, {"metadata": b"ab"})
     body = part("metadata", b"first--X") + part("rootfs", b"second----") + b"--XX--\r\n"
     for size in range(1, len(body) + 1):
@@ -65,13 +65,13 @@ async def test_one_file_is_all_metadata_and_two_are_told_apart_however_they_are_
         [b""],
     ],
 )
-async def test_what_is_no_image_in_two_parts_is_refused_and_never_kept(chunks: list[bytes]) -> None:
+async def test_invalid_multipart_body_is_rejected(chunks: list[bytes]) -> None:
     with pytest.raises(Invalid, match="^Invalid multipart image$"):
         await receive(KIND, *chunks)
 
 
-async def test_a_boundary_has_seventy_characters_at_most() -> None:
-    """One of 60,000 dashes had taken 15 seconds for each read."""
+async def test_boundary_is_limited_to_70_characters() -> None:
+    """Regression: a boundary of 60,000 dashes took 15 seconds per read."""
     body = part("metadata", b"one") + part("rootfs", b"two") + b"--XX--\r\n"
     assert await receive(KIND + "X" * 68, body.replace(b"XX", b"X" * 70)) == await receive(KIND, body)
     with pytest.raises(Invalid, match="^Invalid multipart image$"):

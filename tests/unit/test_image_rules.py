@@ -1,4 +1,4 @@
-"""Images and aliases as their documents show them: names, holders, and the way to the end."""
+"""Image and alias transaction functions: lookup, locations, deletion and expiry."""
 
 import pytest
 
@@ -13,7 +13,7 @@ ONE, TWO = "aa" * 32, "ab" * 32
 
 
 class World(Documents):
-    """Two images: one on members 1 and 2, a public one on member 1."""
+    """A database with a private image on members 1 and 2 and a public image on member 1."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -27,7 +27,7 @@ def world() -> World:
     return World()
 
 
-def test_an_image_is_found_by_the_beginning_of_its_fingerprint(world: World) -> None:
+def test_image_is_found_by_fingerprint_prefix(world: World) -> None:
     assert rules.find(world.view, "aaa")[0] == ONE
     assert rules.find(world.view, TWO)[0] == TWO
     with pytest.raises(NodeError, match="Partial fingerprint matches more than one image"):
@@ -38,12 +38,12 @@ def test_an_image_is_found_by_the_beginning_of_its_fingerprint(world: World) -> 
     assert rules.find(world.view, "a", public_only=True)[0] == TWO
 
 
-def test_an_image_is_there_once(world: World) -> None:
+def test_duplicate_image_is_rejected(world: World) -> None:
     with pytest.raises(AlreadyExists, match="Image with same fingerprint already exists"):
         world.do(lambda draft: rules.add(draft, ONE, Image(size=1, architecture="x86_64"), 3))
 
 
-def test_a_deleted_image_goes_with_its_last_files(world: World) -> None:
+def test_deleted_image_record_is_removed_with_last_copy(world: World) -> None:
     world.do(lambda draft: rules.create_alias(draft, "a", ONE[:10], ""))
     world.do(lambda draft: rules.note_use(draft, ONE))
     world.do(lambda draft: rules.condemn(draft, ONE))
@@ -58,7 +58,7 @@ def test_a_deleted_image_goes_with_its_last_files(world: World) -> None:
     assert world.view.get(IMAGES, ONE) is None and world.view.get(USES, ONE) is None
 
 
-def test_an_image_that_comes_again_while_it_is_deleted_stays(world: World) -> None:
+def test_image_added_again_during_deletion_is_kept(world: World) -> None:
     world.do(lambda draft: rules.condemn(draft, ONE))
     world.do(lambda draft: rules.add(draft, ONE, Image(size=1, architecture="x86_64"), 3))
     world.do(lambda draft: rules.displace(draft, ONE, 1))
@@ -66,12 +66,12 @@ def test_an_image_that_comes_again_while_it_is_deleted_stays(world: World) -> No
     assert rules.holders(world.view, ONE) == [3] and rules.find(world.view, ONE)
 
 
-def test_files_of_an_image_that_is_gone_are_not_placed(world: World) -> None:
+def test_copy_of_missing_image_cannot_be_recorded(world: World) -> None:
     with pytest.raises(NotFound):
         world.do(lambda draft: rules.place(draft, "cc" * 32, 1))
 
 
-def test_an_alias_moves_between_images(world: World) -> None:
+def test_alias_retargeting_and_name_conflicts(world: World) -> None:
     world.do(lambda draft: rules.create_alias(draft, "a/b", ONE, "d"))
     with pytest.raises(AlreadyExists, match="Alias 'a/b' already exists"):
         world.do(lambda draft: rules.create_alias(draft, "a/b", TWO, ""))
@@ -89,14 +89,14 @@ def test_an_alias_moves_between_images(world: World) -> None:
         rules.find_alias(world.view, "new")
 
 
-def test_uses_within_a_minute_are_written_once(world: World) -> None:
+def test_last_use_is_written_at_most_once_a_minute(world: World) -> None:
     world.do(lambda draft: rules.note_use(draft, ONE))
     before = world.state
     world.do(lambda draft: rules.note_use(draft, ONE))
     assert world.view.get(USES, ONE) == View(before).get(USES, ONE)
 
 
-def test_a_newer_image_gets_what_belonged_to_the_older_one(world: World) -> None:
+def test_superseding_image_inherits_aliases_and_last_use(world: World) -> None:
     world.do(lambda draft: rules.create_alias(draft, "x", ONE, "d"))
     world.do(lambda draft: rules.note_use(draft, ONE))
     world.do(lambda draft: rules.supersede(draft, ONE, TWO, auto_update=False))
@@ -108,7 +108,7 @@ def test_a_newer_image_gets_what_belonged_to_the_older_one(world: World) -> None
         world.do(lambda draft: rules.supersede(draft, ONE, TWO, auto_update=False))
 
 
-def test_an_image_of_a_container_expires_when_it_was_not_used_for_long(world: World) -> None:
+def test_unused_cached_image_expires(world: World) -> None:
     for fingerprint, cached, uploaded, used in (
         ("1" * 64, True, 50.0, 0.0),
         ("2" * 64, True, 0.0, 100.0),

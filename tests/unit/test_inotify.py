@@ -1,4 +1,4 @@
-"""Directories are looked at now and then where the kernel does not tell of changes."""
+"""Directory watches fall back to polling when inotify is unavailable."""
 
 import os
 import resource
@@ -16,7 +16,7 @@ from lxdnode.drivers.host import inotify
 
 @contextmanager
 def used_up() -> Iterator[None]:
-    """No more descriptors, as if a container had taken all that root may have of inotify."""
+    """Exhaust file descriptors, as if a container had used up root's inotify instances."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     free = os.dup(0)
     os.close(free)
@@ -27,7 +27,9 @@ def used_up() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def test_a_watch_that_cannot_be_had_ends_nobody(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+async def test_watch_polls_when_inotify_instance_is_unavailable(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(inotify, "_PAUSE", 0.01)
     with trio.fail_after(5), used_up(), inotify.Watch() as watch:
         watch.add([tmp_path / "node"])
@@ -46,7 +48,7 @@ with inotify.Watch() as watch:
 """
 
 
-def test_a_directory_above_does_not_stand_in_for_one_that_gets_no_watch(tmp_path: Path) -> None:
-    """Root in a container can leave the host as many as it likes. One that is watched already takes none."""
+def test_watch_polls_when_watch_limit_is_reached(tmp_path: Path) -> None:
+    """Container root can exhaust the host's watches. An already watched parent needs none, but is no substitute."""
     (tmp_path / "001").mkdir()
     subprocess.run(["unshare", "--map-root-user", sys.executable, "-c", _ONE_WATCH, tmp_path], check=True, timeout=10)

@@ -1,4 +1,4 @@
-"""Key pairs on the disk: after a power cut there is the old one or the new one; what `save` has written is there."""
+"""Key pairs are saved atomically and durably."""
 
 import os
 import stat
@@ -9,7 +9,7 @@ import pytest
 from lxdnode.node.wire import keypair
 
 
-def test_a_pair_is_durable_as_a_whole_while_it_is_placed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_save_syncs_directory_before_and_after_renames(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real, synced = os.fsync, list[list[str]]()
 
     def fsync(descriptor: int) -> None:
@@ -27,7 +27,7 @@ def test_a_pair_is_durable_as_a_whole_while_it_is_placed(tmp_path: Path, monkeyp
 
 
 @pytest.mark.parametrize("renames", [0, 1, 2])
-def test_a_save_that_breaks_off_leaves_one_pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renames: int) -> None:
+def test_interrupted_save_leaves_old_or_new_pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renames: int) -> None:
     old, new = keypair.load_or_make(tmp_path, "server"), keypair.make()
     real, left = Path.rename, iter(range(renames))
 
@@ -42,7 +42,7 @@ def test_a_save_that_breaks_off_leaves_one_pair(tmp_path: Path, monkeypatch: pyt
     assert keypair.load(tmp_path, "server") == (new if renames else old)
 
 
-def test_text_around_a_certificate_is_passed_over() -> None:
+def test_text_around_pem_certificate_is_ignored() -> None:
     made, other = keypair.make(), keypair.make()
     chain = f"Certificate:\n    Data: -----\n{made.certificate}\nsubject=issuer\r\n{other.certificate}\n"
     assert keypair.check(chain, made.key).fingerprint == made.fingerprint

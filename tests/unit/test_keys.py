@@ -1,4 +1,4 @@
-"""Configuration keys: the kinds of values, and which keys exist (spec/config-keys.md 1 and 3)."""
+"""Parsing and validation of container configuration keys and devices."""
 
 import pytest
 from hypothesis import given
@@ -23,17 +23,17 @@ from lxdnode.node.profiles.keys import CONTAINER_KEYS, parse_allowance, validate
         ("3GiB", 3 << 30),
     ],
 )
-def test_sizes_are_read_with_decimal_and_binary_suffixes(text: str, size: int) -> None:
+def test_sizes_accept_decimal_and_binary_suffixes(text: str, size: int) -> None:
     assert config.parse_size(text) == size
 
 
 @pytest.mark.parametrize("text", ["k", "1k", "1KB", "1G", "-1", "1.5GB", "1 GB", "GB", "1 bytesx"])
-def test_other_suffixes_are_refused_with_the_whole_value(text: str) -> None:
+def test_invalid_size_error_includes_value(text: str) -> None:
     with pytest.raises(ValueError, match=f"^Invalid value: {text}$"):
         config.parse_size(text)
 
 
-def test_a_size_beyond_64_bits_is_refused() -> None:
+def test_size_beyond_64_bits_is_rejected() -> None:
     with pytest.raises(ValueError, match="^Invalid integer: 99EB$"):
         config.parse_size("99EB")
 
@@ -42,11 +42,11 @@ def test_a_size_beyond_64_bits_is_refused() -> None:
     ("count", "text"),
     [(0, "0B"), (999, "999B"), (1000, "1.00kB"), (1_200_000_000, "1.20GB"), (2**70, "1180.59EB")],
 )
-def test_sizes_for_people(count: int, text: str) -> None:
+def test_human_readable_sizes(count: int, text: str) -> None:
     assert config.show_size(count) == text
 
 
-def test_rates_have_words_of_their_own() -> None:
+def test_bit_rates_use_bit_suffixes() -> None:
     assert config.parse_bits("10Mbit") == 10_000_000
     assert config.parse_bits("1Kibit") == 1024
     with pytest.raises(ValueError, match="^Unsupported suffix: MB$"):
@@ -54,7 +54,7 @@ def test_rates_have_words_of_their_own() -> None:
 
 
 @given(st.integers(min_value=0, max_value=1 << 40), st.sampled_from(["", "B", "kB", "MiB"]))
-def test_a_size_scales_with_its_suffix(number: int, suffix: str) -> None:
+def test_size_scales_with_suffix(number: int, suffix: str) -> None:
     unit = {"": 1, "B": 1, "kB": 1000, "MiB": 1 << 20}[suffix]
     if number * unit < 1 << 63:
         assert config.parse_size(f"{number}{suffix}") == number * unit
@@ -78,17 +78,17 @@ def test_a_size_scales_with_its_suffix(number: int, suffix: str) -> None:
         ("raw.lxc", "lxc.net.0.type = none", "Only interface-specific ipv4/ipv6 lxc.net. keys are allowed"),
     ],
 )
-def test_wrong_container_keys_are_refused_in_lxds_words(key: str, value: str, words: str) -> None:
+def test_invalid_container_config_gives_lxd_error(key: str, value: str, words: str) -> None:
     with pytest.raises(InvalidKey) as caught:
         validate_config({key: value})
     assert str(caught.value) == words
 
 
-def test_an_empty_value_passes_every_kind() -> None:
+def test_empty_value_is_valid_for_every_key() -> None:
     validate_config({key.name.replace("*", "x"): "" for key in CONTAINER_KEYS})
 
 
-def test_profiles_take_no_volatile_and_no_image_keys() -> None:
+def test_profiles_reject_volatile_and_image_keys() -> None:
     with pytest.raises(InvalidKey, match=r"^Volatile keys can only be set on containers\.$"):
         validate_config({"volatile.base_image": "x"}, profile=True)
     with pytest.raises(InvalidKey, match=r"^Image keys can only be set on containers\.$"):
@@ -96,14 +96,14 @@ def test_profiles_take_no_volatile_and_no_image_keys() -> None:
     validate_config({"volatile.eth0.hwaddr": "00:16:3e:00:00:01", "image.os": "busybox"})
 
 
-def test_syscall_keys_exclude_each_other() -> None:
+def test_syscall_keys_are_mutually_exclusive() -> None:
     with pytest.raises(InvalidKey, match="raw.seccomp is mutually exclusive"):
         validate_config({"raw.seccomp": "2", "security.syscalls.blacklist": "mkdir"})
     with pytest.raises(InvalidKey, match="whitelist is mutually exclusive"):
         validate_config({"security.syscalls.whitelist": "read", "security.syscalls.blacklist": "mkdir"})
 
 
-def test_an_allowance_is_a_share_or_a_quota() -> None:
+def test_cpu_allowance_is_percentage_or_quota() -> None:
     assert parse_allowance("50%") == 50
     assert parse_allowance("25ms/100ms") == (25, 100)
 
@@ -128,20 +128,20 @@ def test_an_allowance_is_a_share_or_a_quota() -> None:
         ),
     ],
 )
-def test_wrong_devices_are_refused_in_lxds_words(device: dict[str, str], words: str) -> None:
+def test_invalid_device_gives_lxd_error(device: dict[str, str], words: str) -> None:
     with pytest.raises(ValueError) as caught:
         validate_devices({"d": device})
     assert str(caught.value) == words
 
 
-def test_an_expanded_set_needs_exactly_one_root_disk() -> None:
+def test_expanded_devices_require_root_disk() -> None:
     root = {"type": "disk", "path": "/", "pool": "default"}
     validate_devices({"root": root}, expanded=True)
     with pytest.raises(ValueError, match=r"^No root device could be found\.$"):
         validate_devices({}, expanded=True)
 
 
-def test_a_family_of_keys_needs_something_in_place_of_its_star() -> None:
+def test_wildcard_key_needs_nonempty_match() -> None:
     table = Table("no key {key}", [Key("volatile.*.name"), Key("user.*")])
     assert table.find("volatile.eth0.name") is not None
     assert table.find("volatile..name") is None
@@ -152,7 +152,7 @@ def test_a_family_of_keys_needs_something_in_place_of_its_star() -> None:
     ("name", "words"),
     [(".x", "must not start with"), ("../x", "must not start"), ("a b", "can only contain"), ("", "can")],
 )
-def test_a_device_has_a_name_that_lxd_takes(name: str, words: str) -> None:
+def test_device_names_follow_lxd_rules(name: str, words: str) -> None:
     for good in ("127.0.0.1", "::1", "_valid-name", "/foo"):
         validate_devices({good: {"type": "none"}})
     with pytest.raises(ValueError, match=f'^Device validation failed for "{name}": Name {words}'):

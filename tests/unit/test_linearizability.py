@@ -1,4 +1,4 @@
-"""The checker finds planted violations, and takes what concurrency and lost answers allow."""
+"""The linearizability checker finds planted violations and accepts concurrency and unknown outcomes."""
 
 import random
 
@@ -18,39 +18,43 @@ CREATED = did("create", "ok", 0, 1, "a")
     "history",
     [
         [CREATED, did("read", "a", 2, 3)],
-        [CREATED, did("read", "", 0, 3)],  # it may have come first
+        [CREATED, did("read", "", 0, 3)],  # The read may have come first.
         [CREATED, did("update", "ok", 2, 5, "b", "a"), did("read", "a", 3, 4), did("read", "b", 3.5, 4.5)],
         [CREATED, did("update", "changed", 2, 6, "c", "a"), did("update", "ok", 3, 5, "b", "a")],
         [CREATED, did("delete", "unknown", 2, NEVER), did("read", "", 3, 4)],
-        [CREATED, did("delete", "unknown", 2, NEVER), did("read", "a", 9, 10)],  # never done
-        [CREATED, did("delete", "unknown", 2, NEVER), did("read", "a", 9, 10), did("read", "", 11, 12)],  # late
+        [CREATED, did("delete", "unknown", 2, NEVER), did("read", "a", 9, 10)],  # The delete never took effect.
+        # The delete took effect late.
+        [CREATED, did("delete", "unknown", 2, NEVER), did("read", "a", 9, 10), did("read", "", 11, 12)],
         [CREATED, did("create", "exists", 2, 3, "b")],
     ],
 )
-def test_what_one_copy_could_have_done(history: list[Operation]) -> None:
+def test_linearizable_history_is_accepted(history: list[Operation]) -> None:
     assert is_linearizable(history)
 
 
 @pytest.mark.parametrize(
     "history",
     [
-        [CREATED, did("read", "", 2, 3)],  # lost
-        [CREATED, did("update", "ok", 2, 3, "b", "a"), did("read", "a", 4, 5)],  # stale
-        [CREATED, did("update", "ok", 2, 5, "b", "a"), did("read", "b", 3, 3.5), did("read", "a", 4, 4.5)],  # back
-        [CREATED, did("update", "ok", 2, 3, "b", "a"), did("update", "ok", 4, 5, "c", "a")],  # both replaced it
+        [CREATED, did("read", "", 2, 3)],  # Lost write.
+        [CREATED, did("update", "ok", 2, 3, "b", "a"), did("read", "a", 4, 5)],  # Stale read.
+        # A later read returns an older version.
+        [CREATED, did("update", "ok", 2, 5, "b", "a"), did("read", "b", 3, 3.5), did("read", "a", 4, 4.5)],
+        # Two updates replace the same version.
+        [CREATED, did("update", "ok", 2, 3, "b", "a"), did("update", "ok", 4, 5, "c", "a")],
         [CREATED, did("create", "ok", 2, 3, "b")],
-        [CREATED, did("update", "unknown", 2, NEVER, "b", "x"), did("read", "b", 3, 4)],  # could not replace it
+        # The update's precondition was false.
+        [CREATED, did("update", "unknown", 2, NEVER, "b", "x"), did("read", "b", 3, 4)],
         [CREATED, did("delete", "ok", 2, 3), did("read", "a", 4, 5)],
         [CREATED, did("create", "unknown", 2, NEVER, "b"), did("delete", "ok", 3, 4), did("read", "a", 5, 6)],
     ],
 )
-def test_what_one_copy_could_not_have_done(history: list[Operation]) -> None:
+def test_non_linearizable_history_is_rejected(history: list[Operation]) -> None:
     assert not is_linearizable(history)
     assert set(violations(history)) == {"k"}
 
 
 def _history(chance: random.Random, count: int) -> list[Operation]:
-    """Operations of a real single copy: each takes place at a moment between its ends."""
+    """Generate a linearizable history by running random operations on a single register."""
     state, operations, now = "", [], 0.0
     for number in range(count):
         now += chance.random()
@@ -74,7 +78,7 @@ def _history(chance: random.Random, count: int) -> list[Operation]:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_random_histories_of_one_copy_pass_and_one_wrong_read_is_found(seed: int) -> None:
+def test_random_valid_history_passes_until_bad_read_is_added(seed: int) -> None:
     chance = random.Random(seed)
     history = _history(chance, 120)
     assert is_linearizable(history)

@@ -1,11 +1,11 @@
-"""The daemon's log: who has something to say must not fail for it."""
+"""Logging must never raise in the caller."""
 
 import structlog
 
 from lxdnode.node import logging
 
 
-def test_a_log_on_a_full_disk_ends_nobody() -> None:
+def test_logging_to_full_disk_does_not_raise() -> None:
     before = structlog.get_config()
     try:
         logging.configure("info", "/dev/full", lambda logger, method, record: record)

@@ -1,4 +1,4 @@
-"""A container in which the files of lxcfs cannot be renewed: the host does not try for ever at full speed."""
+"""Retry backoff when a container's lxcfs files cannot be remounted."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,8 +14,8 @@ from lxdnode.node.containers.running.hotplug import Lxcfs
 from lxdnode.node.containers.running.plugged import Plugged, save_plugged
 
 
-async def test_a_container_that_takes_none_is_tried_ever_less_often(tmp_path: Path, autojump_clock: MockClock) -> None:
-    """What it has cannot be noted here, as its directory is missing."""
+async def test_failed_remount_is_retried_with_exponential_backoff(tmp_path: Path, autojump_clock: MockClock) -> None:
+    """The remount fails because the container's directory for device state is missing."""
     there = Plugged({"type": "lxcfs", "number": "1"}, [Mount(Path("/var/lib/lxcfs/proc/stat"), "/proc/stat")])
     running = SimpleNamespace(name="c1", alive=True, init=SimpleNamespace(pid=0))
     live: Any = SimpleNamespace(running=running, plugged={LXCFS: there}, lock=trio.Lock())

@@ -1,4 +1,4 @@
-"""What a login is worth, and what one costs that somebody has made up."""
+"""Macaroon authentication: validity of logins, and the CPU cost of forged ones."""
 
 import json
 import time
@@ -18,7 +18,7 @@ URL = "https://candid.example"
 
 
 class Discharger(bakery.ThirdPartyCaveatChecker):
-    """An identity server that says of everybody what `caveats` say."""
+    """A fake identity server that discharges every caveat with the given `caveats`."""
 
     def __init__(self, *caveats: Any) -> None:
         self.key = bakery.generate_key()
@@ -51,7 +51,7 @@ def user(shown: list[Any], secret: str = SECRET) -> str:
 
 
 def cost(header: tuple[bytes, bytes]) -> float:
-    """Seconds of the processor for a header that proves nothing."""
+    """Return the CPU seconds needed to reject a header."""
     begun = time.process_time()
     assert macaroons.user(headers_of([header]), SECRET) == ""
     return time.process_time() - begun
@@ -61,7 +61,7 @@ def declared(name: str) -> Any:
     return checkers.declared_caveat("username", name)
 
 
-def test_a_login_names_its_user() -> None:
+def test_valid_login_yields_username() -> None:
     shown = Discharger(declared("alice@example")).log_in()
     assert user(shown) == "alice@example"
     assert user(shown, "cd" * 32) == ""
@@ -78,16 +78,16 @@ def test_a_login_names_its_user() -> None:
         (declared("alice"), checkers.deny_caveat(["login"])),
     ],
 )
-def test_a_discharge_that_names_nobody_is_none(caveats: tuple[Any, ...]) -> None:
+def test_discharge_without_valid_user_is_rejected(caveats: tuple[Any, ...]) -> None:
     assert user(Discharger(*caveats).log_in()) == ""
 
 
-def test_a_login_ends() -> None:
+def test_expired_login_is_rejected() -> None:
     assert user(Discharger(declared("alice")).log_in(seconds=-1)) == ""
 
 
-def test_discharges_that_double_cost_nothing() -> None:
-    """Whoever the identity server knows, also of a domain that may not log in, can add caveats of his own."""
+def test_exponential_discharge_chain_is_rejected_quickly() -> None:
+    """Any user of the identity server can add caveats, even from a domain that may not log in."""
     candid = Discharger(declared("eve"))
     offered = candid.offer()
     primary = offered.macaroon
@@ -106,18 +106,18 @@ def test_discharges_that_double_cost_nothing() -> None:
 
 
 @pytest.mark.parametrize("header", [(b"cookie", b"a=b;" * 4000), (b"macaroons", b"W10=," * 3200)])
-def test_a_strangers_thousands_cost_nothing(header: tuple[bytes, bytes]) -> None:
+def test_thousands_of_cookies_or_macaroons_are_rejected_quickly(header: tuple[bytes, bytes]) -> None:
     assert min(cost(header) for _ in range(5)) < 0.003
 
 
 @pytest.mark.parametrize("value", ["=" * 16000 + "\\", " a=b" * 4000], ids=["signs", "blanks"])
-def test_a_cookie_that_is_hard_to_parse_costs_nothing(value: str) -> None:
-    """Python's parser had taken ten seconds for the first."""
+def test_pathological_cookie_is_rejected_quickly(value: str) -> None:
+    """Regression: Python's cookie parser took ten seconds for the first value."""
     assert any(cost((b"cookie", f"macaroon-auth={value}".encode())) < 0.003 for _ in range(3))
 
 
 @pytest.mark.parametrize("form", ["macaroon-auth={}", 'a=b; macaroon-auth="{}"; c=d'])
-def test_a_cookie_counts_with_or_without_quotes_and_beside_a_header(form: str) -> None:
+def test_macaroon_is_accepted_from_cookie_or_header(form: str) -> None:
     good, ended = (encoded(Discharger(declared("alice")).log_in(seconds)) for seconds in (60, -1))
     assert macaroons.user({"cookie": form.format(good), "macaroons": ended}, SECRET) == "alice"
     assert macaroons.user({"cookie": form.format(ended), "macaroons": good}, SECRET) == "alice"

@@ -1,4 +1,4 @@
-"""What another member answers has a limit, and ends with its membership."""
+"""Responses from other members are limited in size and aborted when the member is removed."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -19,7 +19,7 @@ _HEAD = b"HTTP/1.1 400 No\r\nContent-Length: 1000000000000\r\n\r\n"
 
 
 def _answering(nursery: trio.Nursery, megabytes: int) -> trio.abc.Stream:
-    """A stream to one who sends so much of an endless answer, and hangs up."""
+    """Return a stream whose peer sends `megabytes` of an endless response and then disconnects."""
     ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())
 
     async def answer() -> None:
@@ -40,25 +40,25 @@ def _lead(site: Site, stream: trio.abc.Stream, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(site.node.peers, "connect", connect)
 
 
-async def test_an_endless_answer_is_not_kept(
+async def test_oversized_response_is_rejected(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with cluster(tmp_path, 2) as (site, _other):
         _lead(site, _answering(nursery, 80), monkeypatch)
-        with pytest.raises(NodeError, match="answers with more than"):
+        with pytest.raises(NodeError, match="is larger than"):
             await site.node.peers.request(2, "GET", "/1.0")
 
 
-async def test_an_endless_refusal_of_a_websocket_is_not_kept(nursery: trio.Nursery) -> None:
+async def test_oversized_websocket_rejection_is_not_buffered(nursery: trio.Nursery) -> None:
     async with _answering(nursery, 80) as stream:
         link = Link(stream, "m2", reused=False)
         await link.send(h11.Request(method="GET", target="/", headers=[("host", "l")]), h11.EndOfMessage())
-        with pytest.raises(Broken, match="answers with more than"):
+        with pytest.raises(Broken, match="is larger than"):
             await forward._reject(link, await link.next(), cast(Any, SimpleNamespace()), h11.Connection(h11.SERVER))
 
 
 @pytest.mark.parametrize("is_whole", [True, False], ids=["whole", "in chunks"])
-async def test_an_answer_is_not_waited_for_after_the_removal(
+async def test_pending_response_is_aborted_when_member_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_whole: bool
 ) -> None:
     ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())

@@ -1,4 +1,4 @@
-"""What has ended is freed without the collector, which looks at what is new only."""
+"""Closed connections are freed by reference counting, because the daemon's GC scans only young objects."""
 
 import gc
 from pathlib import Path
@@ -14,7 +14,7 @@ def alive() -> int:
     return sum(isinstance(one, Connection | Protocol) for one in gc.get_objects())
 
 
-async def test_a_connection_that_has_ended_is_freed_at_once(tmp_path: Path) -> None:
+async def test_closed_connection_is_freed_without_gc(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         gc.collect()
         gc.disable()

@@ -1,4 +1,4 @@
-"""What another server may say while a container goes or comes, and what is made of it here."""
+"""Handling of silent or malformed input from the remote server of a migration."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from lxdnode.raft.state import State
 
 
 class Silent:
-    """The sockets of a sink that takes what it is sent and says nothing."""
+    """Fake websockets of a sink that accepts all messages and never responds."""
 
     is_broken = False
 
@@ -32,21 +32,21 @@ class Silent:
     async def wait_gone(self) -> None: ...
 
 
-async def test_a_sink_that_does_not_answer_holds_the_source_for_a_while_only(
+async def test_source_times_out_on_silent_sink(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    with pytest.raises(NodeError, match="did not say within 30 s what it takes"):
+    with pytest.raises(NodeError, match="did not send its migration header within 30 s"):
         await send(Silent(), Header(), [Item("c", Path("/nowhere"))], print)
 
 
 @pytest.mark.parametrize("sent", [-(1 << 63), -62135596800, 0, 1 << 40, (1 << 63) - 1])
-def test_whatever_date_a_snapshot_comes_with_it_can_be_shown(sent: int) -> None:
+def test_snapshot_with_any_timestamp_can_be_rendered(sent: int) -> None:
     draft = Draft(State())
     draft.put(CONTAINERS, "id", Container(name="c", member=1))
     record = _record(draft, Snapshot("s", created_at=sent, last_used_at=sent), stored=False)
     assert 1970 <= show_snapshot(draft, "id", record).created_at.year <= 9999
 
 
-def test_subvolumes_whose_names_are_no_text_are_refused_in_words() -> None:
-    with pytest.raises(NodeError, match="does not say which subvolumes"):
+def test_subvolume_path_with_invalid_utf8_is_rejected() -> None:
+    with pytest.raises(NodeError, match="invalid list of subvolumes"):
         decode_subvolumes(b'{"subvolumes": [{"path": "\xff"}]}')

@@ -1,4 +1,4 @@
-"""Websockets that we dial, at a server that is hostile."""
+"""The websocket client against a hostile server."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -15,13 +15,13 @@ from lxdnode.node.wire.websocket import upgrade
 from tests.harness.steps import measured
 
 BEGIN, EMPTY, ONE_BYTE, END = b"\x02\x00", b"\x00\x00", b"\x00\x01x", b"\x80\x01x"
-"""The frames of a binary message in parts."""
+"""Frames of a fragmented binary message."""
 PING, PONG = b"\x89\x00", b"\x8a\x00"
 
 
 @asynccontextmanager
 async def dialled(data: bytes, *, accepts: bool = True, sent: trio.Event | None = None) -> AsyncIterator[DialledSocket]:
-    """A socket whose server sends these bytes, and then nothing. `sent` is set once they are taken."""
+    """Yield a websocket whose server sends `data` and then stays silent. `sent` is set once the send completes."""
     ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())
 
     async def serve() -> None:
@@ -41,7 +41,7 @@ async def dialled(data: bytes, *, accepts: bool = True, sent: trio.Event | None 
 
 
 @pytest.mark.parametrize("frame", [EMPTY, ONE_BYTE, PONG], ids=["empty", "one byte", "pong"])
-async def test_others_have_their_turns_between_tiny_frames(frame: bytes, nursery: trio.Nursery) -> None:
+async def test_tiny_frames_do_not_starve_other_tasks(frame: bytes, nursery: trio.Nursery) -> None:
     turns = 0
 
     async def count() -> None:
@@ -56,21 +56,21 @@ async def test_others_have_their_turns_between_tiny_frames(frame: bytes, nursery
         assert turns > 2500
 
 
-async def test_a_message_of_ever_more_empty_frames_is_too_large() -> None:
+async def test_message_of_endless_empty_frames_closes_socket() -> None:
     async with dialled(BEGIN + EMPTY * 70_000 + END) as socket:
         with pytest.raises(trio.EndOfChannel):
             await socket.receive()
 
 
-async def test_only_the_beginning_of_a_refusal_is_read() -> None:
+async def test_rejection_body_is_truncated() -> None:
     refusal = b"HTTP/1.1 403 Forbidden\r\nContent-Length: 1000000000000\r\n\r\n" + b"x" * 100_000
     with pytest.RaisesGroup(pytest.RaisesExc(NodeError, match="403 x{4096}$")):
         async with dialled(refusal, accepts=False):
             pass
 
 
-async def test_nothing_is_kept_of_what_follows_a_frame_that_is_none() -> None:
-    """The socket counted as closed, and all that came was kept until its operation ended."""
+async def test_data_after_invalid_frame_is_not_buffered() -> None:
+    """Regression: the socket counted as closed, but its input was buffered until the operation ended."""
     sent = trio.Event()
     async with dialled(b"\xff" * 2**24, sent=sent) as socket:
         with pytest.raises(trio.EndOfChannel):
@@ -80,23 +80,23 @@ async def test_nothing_is_kept_of_what_follows_a_frame_that_is_none() -> None:
         assert not sent.is_set()
 
 
-async def test_a_server_that_goes_without_an_answer_is_not_waited_for() -> None:
-    """The member that took a container waited for ever, with its lock."""
+async def test_eof_during_handshake_is_an_error() -> None:
+    """Regression: the migration target waited forever while holding the container's lock."""
     ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())
     async with theirs:
         await theirs.send_eof()
-        with trio.fail_after(5), pytest.raises(NodeError, match="offers no websocket"):
+        with trio.fail_after(5), pytest.raises(NodeError, match="Websocket handshake with .* failed"):
             async with upgraded(ours, "/socket"):
                 pass
 
 
-async def test_a_ping_that_crosses_our_goodbye_is_no_error() -> None:
+async def test_ping_during_close_is_not_an_error() -> None:
     async with dialled(BEGIN + END + PONG * 100 + PING) as socket:
         assert await socket.receive() == b"x"
 
 
-async def test_a_ping_of_ours_is_answered() -> None:
-    """Feeds of events live by it."""
+async def test_client_ping_receives_pong() -> None:
+    """Event feeds rely on pings to detect dead peers."""
     ours, theirs = (trio.SocketStream(end) for end in trio.socket.socketpair())
     async with ours, theirs, trio.open_nursery() as nursery:
 
@@ -109,8 +109,11 @@ async def test_a_ping_of_ours_is_answered() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_an_answer_of_blanks_that_end_badly_is_refused_at_once() -> None:
-    with measured() as steps, pytest.RaisesGroup(pytest.RaisesExc(NodeError, match="offers no websocket")):
+async def test_malformed_whitespace_header_is_rejected_quickly() -> None:
+    with (
+        measured() as steps,
+        pytest.RaisesGroup(pytest.RaisesExc(NodeError, match="Websocket handshake with .* failed")),
+    ):
         async with dialled(b"HTTP/1.1 101 \r\na:" + b" " * 16000 + b"\0\r\n\r\n", accepts=False):
             pass
     assert steps.longest < 0.05

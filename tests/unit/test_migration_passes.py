@@ -1,4 +1,4 @@
-"""Both ends of a migration, joined: the volume of a container that runs is sent twice."""
+"""Two-pass transfer of a running container's volume, with the source and the sink connected in memory."""
 
 import os
 import shutil
@@ -23,7 +23,7 @@ from tests.harness.joined import joined
 from tests.harness.mappings import mapped
 
 
-async def test_the_second_pass_has_what_was_written_by_a_memory_mapping(tmp_path: Path) -> None:
+async def test_second_pass_includes_mmap_writes(tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     source.mkdir()
     target.mkdir()
@@ -42,7 +42,7 @@ async def test_the_second_pass_has_what_was_written_by_a_memory_mapping(tmp_path
 
         @asynccontextmanager
         async def still() -> AsyncIterator[None]:
-            memory[:3] = b"two"  # The last that it does before it stands still.
+            memory[:3] = b"two"  # The container's last write before it is frozen.
             yield
 
         async with trio.open_nursery() as nursery:
@@ -51,9 +51,7 @@ async def test_the_second_pass_has_what_was_written_by_a_memory_mapping(tmp_path
     assert (target / "journal").read_bytes()[:3] == b"two"
 
 
-async def test_processes_stand_still_for_no_sink_that_falls_silent(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_container_resumes_if_sink_goes_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "_SILENCE", 0.5)
     source, target, state = (tmp_path / name for name in ("source", "target", "state"))
     for folder in (source, target, state):
@@ -85,8 +83,10 @@ async def test_processes_stand_still_for_no_sink_that_falls_silent(
 
 
 class Slow:
-    """A sink of a container with its processes that takes a message of one socket every 50 ms, once they stand still.
-    `stood`: what became of them."""
+    """A live migration sink that reads one message per 50 ms from `socket` once the container is frozen.
+
+    `stood` records when the container is frozen and resumed.
+    """
 
     def __init__(self, folder: Path, socket: str) -> None:
         self.source, self.target, self.state, self.taken = (folder / name for name in ("a", "b", "c", "d"))
@@ -127,7 +127,7 @@ class Slow:
     @asynccontextmanager
     async def _departing(self) -> AsyncIterator[Path]:
         if self._socket == session.FILES:
-            shutil.rmtree(self.target)  # It asks for all files once more.
+            shutil.rmtree(self.target)  # Make the sink request all files again.
             self.target.mkdir()
         self.stood.append("still")
         try:
@@ -139,7 +139,7 @@ class Slow:
 
 @pytest.mark.parametrize("socket", [session.PROCESSES, session.FILES])
 @pytest.mark.parametrize("is_too_slow", [True, False])
-async def test_processes_stand_still_for_as_long_as_what_must_travel_may_take(
+async def test_freeze_time_limit_scales_with_transfer_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, socket: str, is_too_slow: bool
 ) -> None:
     monkeypatch.setattr(session, "_PAUSE_LIMIT", 0.5)
@@ -148,23 +148,23 @@ async def test_processes_stand_still_for_as_long_as_what_must_travel_may_take(
     large = (sink.state if socket == session.PROCESSES else sink.source) / "large"
     large.write_bytes(os.urandom(4_000_000))
     if is_too_slow:
-        with pytest.raises(NodeError, match=r"The container stood still for \d s"):
+        with pytest.raises(NodeError, match=r"the container was frozen for \d s"):
             await sink.migrate()
     else:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(sink.migrate)
-            while not sink.stood:  # The container writes while its files go for the first time.
+            while not sink.stood:  # The container modifies the file during the first pass.
                 large.chmod(0o600)
                 await trio.sleep(0.01)
     assert sink.stood == (["still", "goes on"] if is_too_slow else ["still"])
 
 
-async def test_a_move_has_what_was_renamed_and_mapped_while_it_was_read(tmp_path: Path) -> None:
+async def test_final_pass_includes_concurrent_renames_and_mmap_writes(tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     for folder in (source / "release/one", source / "current", target):
         folder.mkdir(parents=True)
     (source / "a").write_bytes(bytes(range(256)) * 40_000)
-    for name, text in (("release/one", "1"), ("current", "2")):  # Of the same size and time.
+    for name, text in (("release/one", "1"), ("current", "2")):  # Same size and mtime.
         (source / name / "version").write_text(text)
         os.utime(source / name / "version", (1, 1))
     (source / "b").hardlink_to(source / "a")
@@ -175,7 +175,7 @@ async def test_a_move_has_what_was_renamed_and_mapped_while_it_was_read(tmp_path
     async def send_and_rename(message: str | bytes) -> None:
         nonlocal messages
         messages += 1
-        if messages == 20:  # While the large file is on its way.
+        if messages == 20:  # While the large file is being sent.
             (source / "current").rename(source / "old")
             (source / "release/one").rename(source / "current")
         await send_message(message)

@@ -1,4 +1,4 @@
-"""How a take-over ends whose beginning is in doubt. Ceph is left out: tests/cluster/test_ceph.py has it."""
+"""Finalizing a takeover whose initial transaction has an unknown outcome, without a real Ceph pool."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,7 +20,7 @@ from tests.harness.changes import member_put
 from tests.harness.logs import change
 
 
-async def test_a_beginning_that_comes_after_the_end_leaves_nothing_busy(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_late_takeover_commit_does_not_leave_container_busy(tmp_path: Path, nursery: trio.Nursery) -> None:
     log = Log.create(tmp_path / "raft", cluster="c", initial=change(None, member_put(1, voter=True)))
     await nursery.start(log.run)
     store, abandoned = Store(log, 1), Container(name="c", member=2, pool="ceph")

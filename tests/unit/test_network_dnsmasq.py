@@ -1,4 +1,4 @@
-"""The command line and the files of dnsmasq, and the rules of nftables (spec/networks.md 4 and 5)."""
+"""The dnsmasq command line and files, and the nftables rules of a bridge network."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ def words(**config: str) -> str:
     return " ".join(command_line("br0", D, {key.replace("__", "."): value for key, value in config.items()}))
 
 
-def test_ipv4_leases_are_given_from_the_second_host_on() -> None:
+def test_default_ipv4_dhcp_range_starts_at_second_host() -> None:
     assert words(ipv4__address="10.0.0.1/24").startswith(
         "dnsmasq --strict-order --bind-interfaces --pid-file=/d/networks/br0/private/dnsmasq.pid --except-interface=lo "
         "--no-ping --interface=br0 --quiet-dhcp --quiet-dhcp6 --quiet-ra --listen-address=10.0.0.1 --dhcp-no-override "
@@ -25,7 +25,7 @@ def test_ipv4_leases_are_given_from_the_second_host_on() -> None:
     )
 
 
-def test_ranges_gateway_and_expiry_are_taken() -> None:
+def test_dhcp_ranges_gateway_and_expiry_are_applied() -> None:
     line = words(
         ipv4__address="10.0.0.1/24", ipv4__dhcp__ranges="10.0.0.5-10.0.0.9, 10.0.0.20-10.0.0.30",
         ipv4__dhcp__gateway="10.0.0.2", ipv4__dhcp__expiry="2m", dns__mode="none",
@@ -34,7 +34,7 @@ def test_ranges_gateway_and_expiry_are_taken() -> None:
     assert "-S /lxd/" not in line
 
 
-def test_ipv6_is_stateless_unless_asked_otherwise() -> None:
+def test_ipv6_is_stateless_by_default() -> None:
     assert "--enable-ra" in words(ipv6__address="fd42::1/64")
     assert "--dhcp-range ::,constructor:br0,ra-stateless,ra-names" in words(ipv6__address="fd42::1/64")
     assert "--dhcp-range ::,constructor:br0,ra-only" in words(ipv6__address="fd42::1/64", ipv6__dhcp="false")
@@ -44,7 +44,7 @@ def test_ipv6_is_stateless_unless_asked_otherwise() -> None:
     assert words(ipv4__address="10.0.0.1/24", ipv6__address="fd42::1/64").count("--dhcp-authoritative") == 1
 
 
-def test_each_container_has_a_file_with_a_line_per_nic() -> None:
+def test_hosts_file_per_container_has_line_per_nic() -> None:
     hosts = [
         Host("c1", "00:16:3e:00:00:01", "10.0.0.5", "fd42::5"),
         Host("c1", "00:16:3e:00:00:02", "10.0.0.6"),
@@ -57,7 +57,7 @@ def test_each_container_has_a_file_with_a_line_per_nic() -> None:
     assert host_files({"dns.mode": "dynamic"}, hosts[2:]) == {}
 
 
-def test_leases_of_both_versions_are_read(tmp_path: Path) -> None:
+def test_ipv4_and_ipv6_leases_are_parsed(tmp_path: Path) -> None:
     (tmp_path / "dnsmasq.leases").write_text(
         "1700000000 00:16:3e:00:00:01 10.0.0.5 c1 01:00:16:3e:00:00:01\n"
         "duid 00:01:00:01:2c\n"
@@ -71,7 +71,7 @@ def test_leases_of_both_versions_are_read(tmp_path: Path) -> None:
     assert (tmp_path / "dnsmasq.leases").read_text() == "duid 00:01:00:01:2c\n"
 
 
-def test_a_network_has_the_rules_that_its_keys_ask_for() -> None:
+def test_firewall_rules_follow_network_config() -> None:
     assert ruleset("br0", {}) == ""
     assert 'meta nfproto ipv4 iifname "br0" udp dport 67 accept' in ruleset("br0", V4)
     assert 'meta nfproto ipv6 oifname "br0" udp sport 547 accept' in ruleset("br0", V6)
@@ -80,7 +80,7 @@ def test_a_network_has_the_rules_that_its_keys_ask_for() -> None:
     assert "masquerade" not in ruleset("br0", V4)
 
 
-def test_nat_stays_when_the_firewall_keys_are_off() -> None:
+def test_nat_is_kept_when_firewall_is_disabled() -> None:
     rules = ruleset("br0", V4 | {"ipv4.nat": "true", "ipv4.firewall": "false"})
     assert "ip saddr 10.0.0.0/24 ip daddr != 10.0.0.0/24 masquerade" in rules
     assert "accept\n" not in rules and "priority srcnat - 1" in rules

@@ -1,4 +1,4 @@
-"""The addresses, leases and rules of fans (spec/networks.md 7)."""
+"""Addresses, DHCP ranges, MTU and NAT rules of fan networks."""
 
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -23,7 +23,7 @@ def flat(overlay: str, underlay: str, host: str, mtu: int = 1500, **more: str) -
         ("10.66.0.0/16", "192.0.2.0/24", "192.0.2.7", "10.66.7.1/16", "10.66.7.2,10.66.7.254"),
     ],
 )
-def test_a_host_has_the_part_of_the_overlay_that_its_address_says(
+def test_overlay_subnet_is_derived_from_host_address(
     overlay: str, underlay: str, host: str, bridge: str, leases: str
 ) -> None:
     found = flat(overlay, underlay, host)
@@ -33,7 +33,7 @@ def test_a_host_has_the_part_of_the_overlay_that_its_address_says(
     assert f"ip saddr {overlay} ip daddr != {overlay} masquerade" in ruleset("fan0", found)
 
 
-def test_frames_fit_into_the_underlay() -> None:
+def test_bridge_mtu_fits_underlay() -> None:
     overlay, underlay, host = "240.0.0.0/8", "192.0.2.0/24", "192.0.2.7"
     assert flat(overlay, underlay, host)["bridge.mtu"] == "1450"
     assert flat(overlay, underlay, host, 1400)["bridge.mtu"] == "1350"
@@ -48,6 +48,6 @@ def test_frames_fit_into_the_underlay() -> None:
         ("10.66.0.0/16", "10.0.0.0/16", "Underlay or overlay networks too large to accommodate the FAN"),
     ],
 )
-def test_sizes_that_do_not_fit_are_refused(overlay: str, underlay: str, words: str) -> None:
+def test_unsupported_subnet_sizes_are_rejected(overlay: str, underlay: str, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         flat(overlay, underlay, "10.0.0.1")

@@ -1,4 +1,4 @@
-"""The static leases follow the documents, and a change of one container costs no look at the others."""
+"""Static DHCP leases follow the database and are updated incrementally."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from tests.harness.logs import change
 
 
 async def store_with(names: str, directory: Path, nursery: trio.Nursery) -> Store:
-    """Has a container for each letter, with a nic on `br0` by its profile."""
+    """Return a store with one container per letter, each with a NIC on `br0` from its profile."""
     log = Log.create(directory, cluster="c", initial=change(None, member_put(1, voter=True)))
     await nursery.start(log.run)
     store = Store(log, 1)
@@ -41,11 +41,11 @@ async def put(store: Store, table: Table[R], id: str, record: R) -> None:
 
 
 async def ends(hosts: users.Hosts, store: Store) -> dict[str, list[str]]:
-    """Network -> the last digit of each MAC address."""
+    """Map each network to the last digit of each of its MAC addresses."""
     return {name: [host.hwaddr[-1] for host in found] for name, found in (await hosts.by_network(store.log)).items()}
 
 
-async def test_only_what_has_changed_is_read(
+async def test_only_changed_containers_are_read(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, hosts, read = await store_with("abc", tmp_path / "raft", nursery), users.Hosts(), list[str]()
@@ -62,14 +62,14 @@ async def test_only_what_has_changed_is_read(
     assert read == ["a"]
 
 
-async def test_a_profile_changes_all_its_containers(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_profile_change_updates_all_its_containers(tmp_path: Path, nursery: trio.Nursery) -> None:
     store, hosts = await store_with("ab", tmp_path / "raft", nursery), users.Hosts()
     assert await ends(hosts, store) == {"br0": ["a", "b"]}
     await put(store, PROFILES, "p", on("br1"))
     assert await ends(hosts, store) == {"br1": ["a", "b"]}
 
 
-async def test_all_is_read_when_the_log_has_forgotten_a_change(
+async def test_full_rescan_after_missed_changes(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "KEPT", 1)
@@ -80,7 +80,7 @@ async def test_all_is_read_when_the_log_has_forgotten_a_change(
     assert await ends(hosts, store) == {"br0": ["f"]}
 
 
-async def test_all_is_read_after_a_join(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_full_rescan_after_joining_cluster(tmp_path: Path, nursery: trio.Nursery) -> None:
     own, joined = await store_with("ab", tmp_path / "own", nursery), await store_with("cd", tmp_path / "new", nursery)
     hosts = users.Hosts()
     assert await ends(hosts, own) == {"br0": ["a", "b"]}

@@ -1,4 +1,4 @@
-"""Which configurations a network takes, with LXD's words (spec/networks.md 2)."""
+"""Validation of network names and configuration, with LXD's error messages."""
 
 import pytest
 
@@ -41,12 +41,12 @@ _FAN = {"bridge.mode": "fan"}
         ("br0", _FAN | {"fan.underlay_subnet": "10.0.0.1/16"}, "Not an IPv4 network address: 10.0.0.1/16"),
     ],
 )
-def test_a_wrong_configuration_is_refused(name: str, config: dict[str, str], words: str) -> None:
+def test_invalid_config_is_rejected(name: str, config: dict[str, str], words: str) -> None:
     with pytest.raises(InvalidKey, match=words):
         keys.check(name, config)
 
 
-def test_what_fits_passes() -> None:
+def test_valid_config_is_accepted() -> None:
     keys.check("br0", {"ipv4.address": "auto", "ipv6.address": "none", "bridge.mtu": "9000", "user.x": "y"})
     keys.check("br0", _TUNNEL | {"tunnel.one.port": "4789", "bridge.external_interfaces": "eth0, eth1"})
     keys.check("br0", _FAN | {"fan.underlay_subnet": "auto"})
@@ -62,6 +62,6 @@ def test_what_fits_passes() -> None:
         ("..", "Interface name contains invalid characters"),
     ],
 )
-def test_a_wrong_name_is_refused(name: str, words: str) -> None:
+def test_invalid_name_is_rejected(name: str, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         keys.check_name(name)

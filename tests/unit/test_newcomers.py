@@ -1,4 +1,4 @@
-"""How long the stream of a member lasts that only others have vouched for."""
+"""How long a new member is trusted when only other members vouch for its key."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -12,10 +12,8 @@ from tests.harness.logs import within
 
 
 @pytest.mark.parametrize("in_documents", [0, 4])
-async def test_a_key_counts_no_longer_than_somebody_says_so(
-    autojump_clock: trio.testing.MockClock, in_documents: int
-) -> None:
-    """Here for five seconds. Once the documents name it, nobody has to."""
+async def test_vouched_key_expires_unless_recorded(autojump_clock: trio.testing.MockClock, in_documents: int) -> None:
+    """The key is vouched for during five seconds. Once it is in the database, no vouching is needed."""
     log = SimpleNamespace(
         vouched=lambda _key: 4 if trio.current_time() < 5 else 0, until=lambda condition: within(60, condition)
     )

@@ -1,4 +1,4 @@
-"""Notes of this host: whole, or not there."""
+"""Local state files are written atomically."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ class _Note(msgspec.Struct):
     text: str
 
 
-def test_what_a_crash_left_half_written_is_gone_with_the_next_start(tmp_path: Path) -> None:
+def test_partial_file_is_removed_at_startup(tmp_path: Path) -> None:
     Notes(tmp_path).put("kind", "whole", _Note("kept"))
     (tmp_path / "kind" / ".whole").write_bytes(b"half a no")
     notes = Notes(tmp_path)

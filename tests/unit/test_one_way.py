@@ -1,7 +1,8 @@
-"""Files of containers, images, backups and streams have two ways to them, `drivers/runtime/files.py` and
-`drivers/jail.py` (drivers/DESIGN.md): a link or a device among them would act upon the host.
+"""Untrusted file trees may be accessed only through `Root` or the sandbox (see drivers/DESIGN.md).
 
-The packages that deal with such trees name here whatever else they open or run, and why it is none of these files."""
+Otherwise a symlink or device node in a container, image, backup or stream could act on the host. Every other call that
+opens a path or runs a program in the packages that handle such trees is listed here with a justification.
+"""
 
 import ast
 import re
@@ -25,7 +26,7 @@ _BY_PATH = re.compile(
     r"|^run$|^command\.run|^(subprocess|shutil)\.(?!which)|(run|open)_process$"
 )
 _CONFINED = re.compile(r"^(jail|root|files|state|templates)\.")
-"""What a call goes to that is one of the two ways: `jail`, or a `Root`."""
+"""Matches calls that go through the sandbox or a `Root`."""
 _TARBALL = "the tarball itself"
 _OWN = "a file that the daemon has made, where no container comes"
 ELSEWHERE = {
@@ -92,11 +93,11 @@ ELSEWHERE = {
     "node/images/files.py: os.open": _TARBALL,
     "node/images/files.py: shutil.disk_usage": "how much room there is",
 }
-"""Module and call -> what it opens or runs instead."""
+"""The allowed unconfined calls: "module: call" -> what the call accesses."""
 
 
 def calls(module: Path) -> Iterator[str]:
-    """The calls of a module that open something by its path, or run a program."""
+    """Yield a module's unconfined calls that open a path or run a program."""
     for node in ast.walk(ast.parse(module.read_text())):
         if isinstance(node, ast.Call):
             called = ast.unparse(node.func)
@@ -104,9 +105,9 @@ def calls(module: Path) -> Iterator[str]:
                 yield f"{module.relative_to(TOP)}: {called}"
 
 
-def test_nobody_opens_the_files_of_others_in_another_way() -> None:
+def test_unconfined_file_access_matches_allowlist() -> None:
     modules = [module for package in PACKAGES for module in sorted((TOP / package).rglob("*.py"))]
     found = {call for module in modules for call in calls(module)}
     assert len(modules) > 100
     assert sorted(found - ELSEWHERE.keys()) == []
-    assert sorted(ELSEWHERE.keys() - found) == []  # What is gone needs no excuse.
+    assert sorted(ELSEWHERE.keys() - found) == []  # No stale entries.

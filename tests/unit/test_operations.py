@@ -1,4 +1,4 @@
-"""Operations: ids that name their member, a life from Pending to gone, and what the API shows of it."""
+"""Operations: IDs, lifecycle, cancellation, API endpoints and websockets."""
 
 import uuid
 from contextlib import suppress
@@ -36,25 +36,25 @@ async def for_ever(_: Operation) -> None:
 
 
 @given(st.integers(1, 65535), st.integers(0, 2**32 - 1))
-def test_an_id_is_a_uuid4_that_names_member_and_incarnation(member: int, incarnation: int) -> None:
+def test_id_is_uuid4_encoding_member_and_incarnation(member: int, incarnation: int) -> None:
     id = operation_id(member, incarnation)
     parsed = uuid.UUID(id)
     assert (parsed.version, parsed.variant) == (4, uuid.RFC_4122)
     assert parse_id(id) == (member, incarnation)
 
 
-def test_other_ids_name_nobody() -> None:
+def test_foreign_ids_are_not_parsed() -> None:
     foreign = [parse_id(str(uuid.uuid4())) for _ in range(1000)]
     assert sum(parsed is not None for parsed in foreign) < 20
     for text in ("", "x", operation_id(1, 1).upper(), operation_id(1, 1).replace("-", "")):
         assert parse_id(text) is None
 
 
-def test_ids_differ() -> None:
+def test_id_prefixes_are_unique() -> None:
     assert len({operation_id(1, 1)[:13] for _ in range(1000)}) == 1000
 
 
-async def test_work_runs_at_once_and_ends_well(autojump_clock: trio.testing.MockClock) -> None:
+async def test_operation_starts_immediately_and_succeeds(autojump_clock: trio.testing.MockClock) -> None:
     told: list[Any] = []
 
     async def run(operation: Operation) -> None:
@@ -107,7 +107,7 @@ async def test_finished_operation_is_listed_for_5_seconds_and_readable_longer(
 
 
 @pytest.mark.parametrize(("error_size", "count", "kept"), [(10, 4000, 2000), (1 << 20, 20, 5)])
-async def test_oldest_results_are_dropped_when_the_budget_is_used(
+async def test_oldest_results_are_dropped_when_over_budget(
     autojump_clock: trio.testing.MockClock, error_size: int, count: int, kept: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(_: Operation) -> None:
@@ -128,7 +128,9 @@ async def test_oldest_results_are_dropped_when_the_budget_is_used(
     ("failure", "words"),
     [(NotFound(), "not found"), (Invalid("no good"), "no good"), (ExceptionGroup("g", [OSError("disk")]), "disk")],
 )
-async def test_a_failure_becomes_err(autojump_clock: trio.testing.MockClock, failure: Exception, words: str) -> None:
+async def test_exception_becomes_operation_error(
+    autojump_clock: trio.testing.MockClock, failure: Exception, words: str
+) -> None:
     async def run(_: Operation) -> None:
         raise failure
 
@@ -138,7 +140,7 @@ async def test_a_failure_becomes_err(autojump_clock: trio.testing.MockClock, fai
         assert (operation.status, operation.err) == (400, words)
 
 
-async def test_cancelling_interrupts_the_work(autojump_clock: trio.testing.MockClock) -> None:
+async def test_cancel_interrupts_operation(autojump_clock: trio.testing.MockClock) -> None:
     undone = []
 
     async def run(_: Operation) -> None:
@@ -204,7 +206,7 @@ async def test_cancellation_is_refused_after_the_point_of_no_return(autojump_clo
     assert operation.status == 200
 
 
-async def test_a_token_stays_until_it_is_withdrawn(autojump_clock: trio.testing.MockClock) -> None:
+async def test_token_runs_until_cancelled(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
         token = make(nursery).create(kind="token", description="Image download token")
         assert token.metadata is not None and len(token.metadata["secret"]) == 64
@@ -215,7 +217,7 @@ async def test_a_token_stays_until_it_is_withdrawn(autojump_clock: trio.testing.
         assert token.render()["status"] == "Cancelled"
 
 
-async def test_who_waits_is_told_when_the_daemon_ends() -> None:
+async def test_operation_fails_on_daemon_shutdown() -> None:
     told: list[Any] = []
     async with trio.open_nursery() as nursery:
         make(nursery, told).create(kind="task", description="", run=for_ever)
@@ -224,14 +226,14 @@ async def test_who_waits_is_told_when_the_daemon_ends() -> None:
     assert told[-1]["status"] == "Failure"
 
 
-# Over the API.
+# API endpoints
 
 
 def create(site: Site, run: Any, **more: Any) -> Operation:
     return site.node.operations.create(kind="task", description="Working", run=run, **more)
 
 
-async def test_an_operation_is_listed_shown_and_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_list_get_and_wait_endpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "KEPT", 0.3)
     done = trio.Event()
     async with alone(tmp_path) as site:
@@ -259,11 +261,11 @@ async def test_an_operation_is_listed_shown_and_waited_for(tmp_path: Path, monke
 
 
 async def _expect_success(site: Site, operation: Operation) -> None:
-    # Some tools send an empty body with Content-Length 0 (spec/client.md).
+    # Some clients send an empty body with Content-Length 0.
     assert (await site.ask("GET", f"{operation.url}/wait")).metadata["status"] == "Success"
 
 
-async def test_a_failed_operation_is_still_200_for_who_waits(tmp_path: Path) -> None:
+async def test_wait_on_failed_operation_returns_http_200(tmp_path: Path) -> None:
     async def run(_: Operation) -> None:
         raise NotFound
 
@@ -272,11 +274,11 @@ async def test_a_failed_operation_is_still_200_for_who_waits(tmp_path: Path) -> 
         assert (answer.status, answer.metadata["status_code"], answer.metadata["err"]) == (200, 400, "not found")
 
 
-async def test_an_operation_of_an_earlier_start_has_failed(tmp_path: Path) -> None:
+async def test_operation_of_previous_daemon_is_reported_failed(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         url = f"/1.0/operations/{operation_id(1, 0)}"
         shown = (await site.ask("GET", f"{url}/wait")).metadata
-        assert (shown["status"], shown["err"]) == ("Failure", "the daemon was started anew")
+        assert (shown["status"], shown["err"]) == ("Failure", "the daemon was restarted")
         assert (await site.ask("DELETE", url)).status == 404
 
 
@@ -285,8 +287,8 @@ async def connect(site: Site, nursery: trio.Nursery, url: str, secret: str) -> W
     return await wrap_client_stream(nursery, stream, "lxd", f"{url}/websocket?secret={secret}")
 
 
-async def test_websockets_of_an_operation_carry_bytes_until_the_empty_message(tmp_path: Path) -> None:
-    """An exec without a terminal, with `cat` played by a pipe."""
+async def test_websockets_carry_data_until_empty_message(tmp_path: Path) -> None:
+    """Models an exec without a terminal, with a pipe in place of `cat`."""
     sockets = Sockets(("0", "1", "control"))
 
     async def run(operation: Operation) -> None:
@@ -331,7 +333,7 @@ async def test_websockets_of_an_operation_carry_bytes_until_the_empty_message(tm
         assert closed.value.reason is not None and closed.value.reason.code == 1000
 
 
-async def test_a_socket_that_is_not_read_holds_its_sender_back(tmp_path: Path) -> None:
+async def test_unread_websocket_applies_backpressure(tmp_path: Path) -> None:
     sockets = Sockets(("0",))
 
     async def run(_: Operation) -> None:
@@ -350,14 +352,14 @@ async def test_a_socket_that_is_not_read_holds_its_sender_back(tmp_path: Path) -
         nursery.cancel_scope.cancel()
 
 
-async def test_a_client_that_leaves_out_a_socket_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_websocket_connection_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting, "_JOIN_LIMIT", 0.1)
     with trio.fail_after(5), pytest.raises(NodeError, match="Timed out waiting for websockets to connect"):
         await Sockets(("0", "control")).join("0", "control")
 
 
-async def test_messages_come_in_parts_of_streams_and_whole_of_control(tmp_path: Path) -> None:
-    """A message that has no end would fill the memory of the daemon: 15 MB each, as often as a client likes."""
+async def test_data_messages_are_streamed_and_control_messages_are_bounded(tmp_path: Path) -> None:
+    """Otherwise a client could exhaust the daemon's memory with many unfinished 15 MB messages."""
     sockets = Sockets(("0", "1", "control"))
     heard: list[str | bytes] = []
 
@@ -401,7 +403,7 @@ async def test_messages_come_in_parts_of_streams_and_whole_of_control(tmp_path: 
         nursery.cancel_scope.cancel()
 
 
-async def test_strangers_need_the_secret_and_nothing_else(tmp_path: Path) -> None:
+async def test_untrusted_client_can_connect_with_secret(tmp_path: Path) -> None:
     sockets = Sockets(("0",))
 
     async def run(_: Operation) -> None:
@@ -419,7 +421,7 @@ async def test_strangers_need_the_secret_and_nothing_else(tmp_path: Path) -> Non
         assert await socket.get_message() == b"welcome"
 
 
-async def test_who_comes_after_the_end_is_told_so(tmp_path: Path) -> None:
+async def test_connecting_to_finished_operation_is_rejected(tmp_path: Path) -> None:
     sockets = Sockets(("0",))
 
     async def run(_: Operation) -> None:
@@ -432,7 +434,7 @@ async def test_who_comes_after_the_end_is_told_so(tmp_path: Path) -> None:
         assert (refused.status, refused.json["error"]) == (500, "Only running operations can be connected")
 
 
-def test_a_secret_is_64_hex_digits_and_checked_whole() -> None:
+def test_secret_is_64_hex_digits_and_must_match_fully() -> None:
     sockets = Sockets(("0", "control"))
     assert all(len(secret) == 64 and int(secret, 16) for secret in sockets.secrets.values())
     assert sockets.check(sockets.secrets["control"]) == "control"

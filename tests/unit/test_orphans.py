@@ -1,4 +1,4 @@
-"""Tools of a daemon that died: ended by the next one, and nothing else is."""
+"""A new daemon kills the external commands of a dead daemon, and no other processes."""
 
 import os
 import subprocess
@@ -16,7 +16,7 @@ _SLEEP = [sys.executable, "-c", "import time; print(flush=True); time.sleep(600)
 
 @pytest.fixture
 def ended() -> str:
-    """The mark of a daemon that has ended."""
+    """The LXD_NODE_WAITS tag of a daemon that has exited."""
     with subprocess.Popen(["true"]) as process:
         pass
     return f"{process.pid}.1"
@@ -24,7 +24,7 @@ def ended() -> str:
 
 @pytest.fixture
 def tools(ended: str) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
-    """Processes that run: one that a dead daemon waits for, one of ours, and two that nobody waits for."""
+    """Four running processes: tagged by a dead daemon, tagged by this process, untagged and with an invalid tag."""
     environments = {
         "of a dead one": os.environ | {"LXD_NODE_WAITS": ended},
         "ours": command.marked(os.environ),
@@ -36,29 +36,30 @@ def tools(ended: str) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
         for name, environment in environments.items()
     }
     for process in started.values():
-        assert process.stdout is not None and process.stdout.readline()  # It has its environment.
+        # The process has exec'd, so its environment is set.
+        assert process.stdout is not None and process.stdout.readline()
     yield dict(started)
     for process in started.values():
         process.kill()
         process.communicate()
 
 
-def test_only_the_tools_of_a_daemon_that_has_ended_are_ended(tools: dict[str, subprocess.Popen[bytes]]) -> None:
+def test_only_commands_of_dead_daemon_are_killed(tools: dict[str, subprocess.Popen[bytes]]) -> None:
     command.end_orphans()
     assert tools.pop("of a dead one").wait(10) == -9
     assert [process.poll() for process in tools.values()] == [None, None, None]
 
 
-def test_a_mark_of_a_process_that_has_our_number_by_chance_is_no_mark_of_ours(ended: str) -> None:
-    environment = os.environ | {"LXD_NODE_WAITS": f"{os.getpid()}.1"}  # It began at another time.
+def test_reused_pid_does_not_protect_orphaned_command(ended: str) -> None:
+    environment = os.environ | {"LXD_NODE_WAITS": f"{os.getpid()}.1"}  # This PID with a different start time.
     with subprocess.Popen(_SLEEP, env=environment, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None and process.stdout.readline()
         command.end_orphans()
         assert process.wait(10) == -9
 
 
-async def test_a_tool_that_must_not_be_killed_comes_to_its_end(tmp_path: Path) -> None:
+async def test_uninterruptible_command_runs_to_completion(tmp_path: Path) -> None:
     work = 'sleep 0.2; echo "$LXD_NODE_WAITS" > "$0"'
     with trio.move_on_after(0.05):
         await command.run_to_end("sh", "-c", work, tmp_path / "done")
-    assert (tmp_path / "done").read_text() == "\n"  # The next daemon leaves it alone.
+    assert (tmp_path / "done").read_text() == "\n"  # It is untagged, so the next daemon does not kill it.

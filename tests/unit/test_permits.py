@@ -1,4 +1,4 @@
-"""Rules for device nodes, when liblxc does what it was asked and its answer does not come."""
+"""Device cgroup rules when liblxc applies a change but its response is lost."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -17,7 +17,7 @@ RULE = "c 10:237 rwm"
 
 
 class Liblxc:
-    """It does all that it is asked, and its first answer is lost."""
+    """A fake liblxc that applies every request and loses its first response."""
 
     layout = None
 
@@ -33,7 +33,7 @@ class Liblxc:
 
 
 @pytest.mark.parametrize("had", [False, True])
-async def test_a_change_without_an_answer_is_undone(
+async def test_change_with_lost_response_is_rolled_back(
     monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery, had: bool
 ) -> None:
     monkeypatch.setattr(configure, "has_device_rules", lambda layout: True)

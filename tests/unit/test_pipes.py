@@ -1,4 +1,4 @@
-"""The host's ends of pipes on which threads may work longer than anybody waits for them."""
+"""Closing host-side pipe and terminal descriptors that abandoned worker threads may still use."""
 
 import fcntl
 import os
@@ -29,15 +29,16 @@ async def until(condition: Callable[[], bool]) -> None:
             await trio.sleep(0.001)
 
 
-async def test_one_is_closed_after_the_last_thread_that_reads_it() -> None:
-    """Its number would be another file's, which that thread would read."""
+async def test_pipe_is_closed_after_last_reader_thread_exits() -> None:
+    """Otherwise the descriptor number could be reused, and the thread would read another file."""
     reading, writing = os.pipe()
     end = End("c1", reading)
-    os.set_blocking(reading, True)  # As one that a process inside holds.
+    os.set_blocking(reading, True)  # Block as if a container process held the pipe.
     os.write(writing, b"x")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(end.receive_some)
-        await until(lambda: fcntl.ioctl(reading, termios.FIONREAD, bytes(4)) == bytes(4))  # The thread has come so far.
+        # The thread has read the byte.
+        await until(lambda: fcntl.ioctl(reading, termios.FIONREAD, bytes(4)) == bytes(4))
         nursery.cancel_scope.cancel()
     await end.aclose()
     assert is_open(reading)
@@ -45,8 +46,8 @@ async def test_one_is_closed_after_the_last_thread_that_reads_it() -> None:
     await until(lambda: not is_open(reading))
 
 
-async def test_what_is_closed_while_all_threads_are_held_is_closed_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody closed it any more, and the command that had got it was forgotten."""
+async def test_close_is_deferred_while_all_threads_are_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the descriptor leaked, and the command that had received it was no longer tracked."""
     monkeypatch.setattr(reach, "_PATIENCE", 0.1)
     answer, (reading, writing) = Event(), os.pipe()
 
@@ -66,7 +67,7 @@ async def test_what_is_closed_while_all_threads_are_held_is_closed_later(monkeyp
     await until(lambda: not is_open(reading) and not is_open(writing))
 
 
-async def test_a_terminal_is_closed_whose_client_left_while_it_was_opened() -> None:
+async def test_terminal_is_closed_if_client_cancels_during_open() -> None:
     answer, ends = Event(), list[int]()
 
     def open_slowly() -> list[int]:

@@ -1,4 +1,4 @@
-"""What differs between hosts: architectures, Python versions, distributions, and hosts that cannot run containers."""
+"""Portability across architectures, Python versions and distributions, and the host requirements check."""
 
 import os
 import platform
@@ -19,15 +19,15 @@ SCRIPTS = Path(__file__).parents[2] / "scripts"
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
-def test_syscall_numbers_are_those_of_the_kernel_headers() -> None:
+def test_syscall_numbers_match_kernel_headers() -> None:
     names = ("bpf", "ioctl", "ioprio_set", "keyctl")
     source = "#include <sys/syscall.h>\n" + " ".join(f"SYS_{name}" for name in names)
     done = subprocess.run(["gcc", "-E", "-P", "-"], input=source, capture_output=True, text=True, check=True)
     assert [str(syscalls.number(name)) for name in names] == done.stdout.split()[-len(names) :], platform.machine()
 
 
-def test_an_unknown_syscall_is_an_error() -> None:
-    with pytest.raises(OSError, match="no system call nonsense"):
+def test_unknown_syscall_is_an_error() -> None:
+    with pytest.raises(OSError, match="does not know the system call nonsense"):
         syscalls.number("nonsense")
 
 
@@ -52,7 +52,7 @@ async def test_https_trusts_a_system_ca_without_key_usage(tmp_path: Path, monkey
             assert response.status == 204
 
 
-def test_a_venv_of_another_python_version_is_recreated(tmp_path: Path) -> None:
+def test_venv_of_another_python_version_is_recreated(tmp_path: Path) -> None:
     """After a distribution upgrade, the venv's packages are in the directory of a Python that no longer exists."""
     shutil.copytree(SCRIPTS, tmp_path / "scripts")
     subprocess.run(["/usr/bin/python3", "-m", "venv", "--without-pip", tmp_path / ".venv"], check=True)
@@ -64,7 +64,7 @@ def test_a_venv_of_another_python_version_is_recreated(tmp_path: Path) -> None:
 
 
 @needs_root
-def test_the_host_check_passes_where_containers_run() -> None:
+def test_host_check_passes_on_capable_host() -> None:
     done = subprocess.run([SCRIPTS / "check-host"], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
 
@@ -77,7 +77,7 @@ exec setpriv --bounding-set -sys_admin,-net_admin,-sys_ptrace "$@"
 
 
 @needs_root
-def test_run_names_everything_that_an_unprivileged_container_lacks(tmp_path: Path) -> None:
+def test_run_script_lists_missing_privileges(tmp_path: Path) -> None:
     shutil.copytree(SCRIPTS, tmp_path / "scripts")
     command = ["unshare", "--mount", "sh", "-ec", _LIKE_DOCKER, "sh", str(tmp_path / "scripts/run")]
     done = subprocess.run(command, capture_output=True, text=True)

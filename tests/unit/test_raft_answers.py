@@ -1,4 +1,4 @@
-"""The answers of transactions: what a plain dictionary would say, in a fifth of the room."""
+"""The compact table of transaction results used for deduplication."""
 
 import tracemalloc
 import uuid
@@ -18,7 +18,7 @@ _steps = st.lists(st.tuples(_ids, st.integers(0, 3), st.booleans()), max_size=40
 
 
 @given(_steps)
-def test_answers_are_what_was_added_within_the_window(steps: list[tuple[str, int, bool]]) -> None:
+def test_results_within_window_match_dict_model(steps: list[tuple[str, int, bool]]) -> None:
     answers, model, index = Answers(), dict[str, tuple[int, Answer]](), 100
     for identity, further, refused in steps:
         index += further
@@ -37,7 +37,7 @@ def test_answers_are_what_was_added_within_the_window(steps: list[tuple[str, int
     assert all(read.get(identity, index - _KEPT) == answers.get(identity, index - _KEPT) for identity in model)
 
 
-def test_what_is_old_makes_room() -> None:
+def test_old_results_are_evicted() -> None:
     answers = Answers()
     for index in range(40_000):
         answers = answers.add(str(uuid.UUID(int=index, version=4)), index, index, index - 10_000)
@@ -45,7 +45,7 @@ def test_what_is_old_makes_room() -> None:
     assert len([row for row in answers.rows(30_000, 39_999) if row is not None]) == 10_000
 
 
-def test_an_answer_takes_little_room() -> None:
+def test_result_uses_under_80_bytes() -> None:
     tracemalloc.start()
     answers = Answers()
     for index in range(20_000):

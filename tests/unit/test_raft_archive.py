@@ -1,4 +1,4 @@
-"""The history on the disk: what a crash takes comes back, what is missing is said, and it does not grow for ever."""
+"""The on-disk change history: crash recovery, gaps, disk errors and size limits."""
 
 import errno
 import random
@@ -23,7 +23,7 @@ def _put(name: str, value: bytes = b"value") -> Put:
 
 
 def _told(lone: Lone) -> list[tuple[str, bytes, bytes | None]]:
-    """(name, value, value before) of each put in the history, in order."""
+    """Return (name, value, previous value) for each put in the history, in order."""
     chunks = [chunk for chunks in archive.forwards(lone.disk, 2) for chunk in chunks]
     assert [one.after for one in chunks[1:]] == [one.index for one in chunks[:-1]], "there is a gap"
     found = []
@@ -44,16 +44,16 @@ def _set(lone: Lone, value: str, name: str = "n") -> None:
     lone.propose(change=transaction(lone.driver.state, 1, writes=(_put(name, value.encode()),)))
 
 
-def test_each_change_is_told_with_what_it_replaced() -> None:
+def test_changes_are_recorded_with_previous_values() -> None:
     lone = _alone()
     for value in ("one", "two"):
         _set(lone, value)
-    assert _told(lone) == []  # nobody waits for the disk
+    assert _told(lone) == []  # The history is written asynchronously.
     lone.wait(archive.CHUNK_SECONDS + 0.1)
     assert _told(lone) == [("n", b"one", None), ("n", b"two", b"one")]
 
 
-def test_what_a_crash_takes_is_told_again_and_nothing_twice() -> None:
+def test_history_is_complete_without_duplicates_after_power_loss() -> None:
     lone, values = _alone(snapshot_entries=8, trail_entries=2), []
     for number in range(60):
         values.append(str(number).encode())
@@ -64,12 +64,12 @@ def test_what_a_crash_takes_is_told_again_and_nothing_twice() -> None:
             lone.lose_power()
             lone.wait(0.1)
     lone.wait(1.1)
-    assert lone.driver.journal.base > 40  # the journal alone would not do
+    assert lone.driver.journal.base > 40  # The Raft log alone no longer has all entries.
     assert _told(lone) == [("n", value, before) for before, value in zip([None, *values], values, strict=False)]
 
 
 @pytest.mark.parametrize("kept", range(0, 120, 7))
-def test_a_torn_end_is_cut(kept: int) -> None:
+def test_torn_tail_is_truncated(kept: int) -> None:
     lone = _alone()
     _set(lone, "one")
     lone.wait(1.1)
@@ -83,16 +83,16 @@ def test_a_torn_end_is_cut(kept: int) -> None:
     assert _told(lone) == [("n", b"one", None), ("n", b"two", b"one")]
 
 
-def test_what_an_installed_snapshot_skips_is_a_gap_until_another_member_fills_it() -> None:
+def test_installed_snapshot_leaves_gap_until_backfilled() -> None:
     lone = Lone()
     lone.append(2, 2, [entry(3, 3, transaction(State(), 1, writes=(_put("a"),)))], term=3, commit_index=3)
     lone.wait(1.1)
     state = apply(State(), 50, [transaction(State(), 1, writes=(_put("b"),))]).state
     data = b"".join(snapshot.encode(SnapshotHead(Identity("lone", 1, 2), 50, 3, Members((1, 2, 3)), 1), state))
-    lone.append(2, 3, [], term=3, commit_index=3)  # it still leads
+    lone.append(2, 3, [], term=3, commit_index=3)  # Member 2 is still the leader.
     lone.hear(2, "snapshot", index=50, offset=0, size=len(data), data=data)
     lone.settle()
-    assert lone.driver.archive.written == 50  # nobody waits for more, and the gap is seen before anything follows
+    assert lone.driver.archive.written == 50  # Readers need not wait, and see the gap immediately.
     lone.append(2, 50, [entry(51, 3, transaction(state, 1, writes=(_put("c"),)))], term=3, commit_index=51)
     lone.wait(1.1)
     assert archive.gaps(lone.disk, 51) == [(3, 50)]
@@ -103,7 +103,7 @@ def test_what_an_installed_snapshot_skips_is_a_gap_until_another_member_fills_it
     assert archive.gaps(lone.disk, 51) == []
 
 
-def test_a_history_that_begins_late_has_a_gap_before_it() -> None:
+def test_history_that_starts_late_has_leading_gap() -> None:
     disk = MemoryDisk(random.Random(1))
     assert archive.gaps(disk, 9) == [(BEGINNING, 9)]
     Files(disk).write(deque([_chunk(9, 12)]), sync=True)
@@ -115,7 +115,7 @@ def _chunk(after: int, index: int, at: float = 0.0, size: int = 1) -> Chunk:
     return Chunk(after, index, at, (Archived(index, pack([encode(change)], LEVEL), ((0, (b"old",)),)),))
 
 
-def test_what_is_too_old_goes_in_whole_segments() -> None:
+def test_old_history_is_pruned_by_segment() -> None:
     disk, day = MemoryDisk(random.Random(1)), SEGMENT_SECONDS
     files = Files(disk)
     files.write(deque([_chunk(number, number + 1, at=number * day / 2) for number in range(1, 11)]), sync=True)
@@ -130,7 +130,7 @@ def test_what_is_too_old_goes_in_whole_segments() -> None:
     assert archive.gaps(disk, 12) == [(BEGINNING, 11)]
 
 
-def test_the_oldest_segments_go_when_there_is_too_much() -> None:
+def test_oldest_segments_are_dropped_at_size_limit() -> None:
     disk = MemoryDisk(random.Random(1))
     files = Files(disk, segment_limit=10_000, total_limit=50_000)
     files.write(deque([_chunk(number, number + 1, size=1000) for number in range(1, 300)]), sync=False)
@@ -139,7 +139,7 @@ def test_the_oldest_segments_go_when_there_is_too_much() -> None:
     assert newest == list(range(newest[0], 301))
 
 
-def test_pages_begin_where_one_asks_and_go_both_ways() -> None:
+def test_history_can_be_paged_in_both_directions() -> None:
     disk = MemoryDisk(random.Random(1))
     Files(disk, segment_limit=3000).write(deque([_chunk(n, n + 1, size=1000) for n in range(1, 20)]), sync=False)
     pages = list(archive.forwards(disk, 7))
@@ -148,7 +148,7 @@ def test_pages_begin_where_one_asks_and_go_both_ways() -> None:
     assert [chunk.index for page in archive.backwards(disk) for chunk in page][-3:] == [2, 3, 4]
 
 
-def test_a_full_disk_holds_nothing_up_and_memory_stays_bounded() -> None:
+def test_full_disk_does_not_block_and_backlog_is_bounded() -> None:
     lone = _alone()
     lone.wait(1.1)
     lone.disk.full = True
@@ -160,7 +160,7 @@ def test_a_full_disk_holds_nothing_up_and_memory_stays_bounded() -> None:
         assert lone.driver.archive._bytes < archive.BACKLOG_BYTES + 300_000
     lone.driver.archive._forget()
     lone.settle()
-    assert lone.driver.archive.written == at + 99  # nobody waits for what was left out
+    assert lone.driver.archive.written == at + 99  # Readers do not wait for dropped entries.
     lone.disk.full = False
     lone.driver.archive.add(at + 100, command, ((0, (None,)),), 1.0)
     lone.driver.archive.want()
@@ -169,7 +169,7 @@ def test_a_full_disk_holds_nothing_up_and_memory_stays_bounded() -> None:
     assert archive.gaps(lone.disk, at + 100)[0] == (at, at + 99)
 
 
-def test_a_segment_that_cannot_be_read_keeps_no_member_from_its_start() -> None:
+def test_unreadable_segment_does_not_prevent_startup() -> None:
     lone = _alone()
     _set(lone, "one")
     lone.wait(1.2)
@@ -190,8 +190,8 @@ def test_a_segment_that_cannot_be_read_keeps_no_member_from_its_start() -> None:
     assert ("n", b"two", b"one") in _told(lone)
 
 
-def test_a_write_that_follows_a_failed_one_leaves_no_hole() -> None:
-    """Before a snapshot the history is written, also while an earlier write is under way."""
+def test_write_after_failed_write_leaves_no_gap() -> None:
+    """The history is flushed before a snapshot, even while an earlier write is in progress."""
     lone = _alone()
     lone.wait(1.1)
     append, failures = lone.disk.append, [OSError(errno.EIO, "input/output error")]
@@ -214,7 +214,7 @@ def test_a_write_that_follows_a_failed_one_leaves_no_hole() -> None:
     assert _told(lone) == [("n", b"one", None), ("n", b"two", b"one")]
 
 
-def test_no_snapshot_takes_the_place_of_a_history_that_found_no_room() -> None:
+def test_log_is_not_compacted_while_history_write_fails() -> None:
     lone = _alone(snapshot_entries=5, trail_entries=0)
     append, values = lone.disk.append, [str(number).encode() for number in range(8)]
 
@@ -232,7 +232,7 @@ def test_no_snapshot_takes_the_place_of_a_history_that_found_no_room() -> None:
     assert _told(lone) == [("n", value, before) for before, value in zip([None, *values], values, strict=False)]
 
 
-def test_the_older_half_makes_room_on_a_full_disk() -> None:
+def test_older_half_of_history_is_dropped_on_full_disk() -> None:
     lone = _alone(history_segment_bytes=500)
     for number in range(8):
         _set(lone, str(number))
@@ -248,14 +248,14 @@ def test_the_older_half_makes_room_on_a_full_disk() -> None:
     assert [chunk.index for page in archive.forwards(lone.disk, 0) for chunk in page][-1] == lone.driver.state.index
 
 
-def test_a_part_of_a_chunk_can_be_asked_for() -> None:
+def test_chunks_can_be_clipped_to_index_range() -> None:
     chunks = [Chunk(1, 10, 5.0, (_chunk(1, 4).entries[0], _chunk(1, 9).entries[0])), _chunk(10, 20)]
     (clipped,) = archive.clip(chunks, 4, 10)
     assert (clipped.after, clipped.index, [one.index for one in clipped.entries]) == (4, 10, [9])
     assert list(archive.decode(archive.encode(clipped) + b"torn")) == [clipped]
 
 
-def test_a_disk_that_hangs_does_not_keep_the_loop_awake() -> None:
+def test_hung_disk_does_not_cause_busy_loop() -> None:
     lone = _alone()
     lone.snapshots.held = True
     for value in "ab":

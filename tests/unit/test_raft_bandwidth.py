@@ -1,4 +1,4 @@
-"""Large changes on a network of 100 Mbit/s, where a message waits for those before it."""
+"""Replication of large transactions on a 100 Mbit/s network with head-of-line blocking."""
 
 from collections import defaultdict, deque
 
@@ -14,7 +14,7 @@ RATE, PACKET = 12e6, 8192
 
 
 class Narrow(World):
-    """The links of a member take turns at its cable, a packet each. A message goes with its last packet."""
+    """A simulation in which a member's links share its bandwidth round-robin, one packet at a time."""
 
     def __init__(self, members: int) -> None:
         super().__init__(1, Limits())
@@ -41,7 +41,7 @@ class Narrow(World):
             self.after(size / RATE, lambda: self._send_packet(sender))
 
     def commits(self, count: int, size: int, seconds: float, asked: int = 0) -> bool:
-        """Whether so many changes, asked of a follower at once, are done in time."""
+        """Return whether `count` concurrent transactions proposed on a follower complete within `seconds`."""
         leader = self.leader()
         assert leader is not None
         follower = asked or leader.number % 3 + 1
@@ -51,8 +51,8 @@ class Narrow(World):
         return self.run(seconds, lambda: all(call.outcome for call in calls))
 
 
-def test_members_without_a_vote_do_not_keep_a_large_change_from_the_voters() -> None:
-    """Those heard nothing for two seconds and elected another leader, who fared the same."""
+def test_learners_do_not_delay_large_entry_to_voters() -> None:
+    """Regression: the voters received nothing for two seconds and kept electing new leaders."""
     world = Narrow(50)
     leaders = dict(world.leaders)
     assert world.commits(1, 500_000, seconds=5)
@@ -60,13 +60,13 @@ def test_members_without_a_vote_do_not_keep_a_large_change_from_the_voters() -> 
     assert world.leaders == leaders
 
 
-def test_changes_that_are_sent_again_do_not_fill_the_link_to_the_leader() -> None:
-    """The follower's acknowledgements waited behind them, so that it got no more entries, and sent them again."""
+def test_resent_proposals_do_not_saturate_link_to_leader() -> None:
+    """Regression: acknowledgements queued behind resent proposals, which stalled replication and caused more resends."""
     assert Narrow(3).commits(20, 400_000, seconds=5)
 
 
-def test_a_large_change_of_a_member_without_a_vote_is_logged_once() -> None:
-    """It sent the change again while the entry was on its way to it. That made a large entry right behind another."""
+def test_large_proposal_from_learner_is_logged_once() -> None:
+    """Regression: the learner resent the proposal while the entry was in transit, producing a second large entry."""
     world = Narrow(50)
     leaders = dict(world.leaders)
     assert world.commits(1, 500_000, seconds=5, asked=50)
@@ -75,7 +75,7 @@ def test_a_large_change_of_a_member_without_a_vote_is_logged_once() -> None:
     assert sum(len(command) > 500_000 for command in world.committed.values()) == 1
 
 
-def test_a_change_goes_at_once_on_a_new_link_however_long_its_pause_has_become() -> None:
+def test_proposal_is_resent_on_reconnect_despite_backoff() -> None:
     world = World(1)
     leader = world.lead(3)
     follower = leader.number % 3 + 1
@@ -88,8 +88,8 @@ def test_a_change_goes_at_once_on_a_new_link_however_long_its_pause_has_become()
     assert world.run(0.3, lambda: bool(call.outcome))
 
 
-def test_a_repeat_is_answered_on_a_follower_whose_disk_hangs() -> None:
-    """The leader takes the entry for one that is still on its way, and logs no other."""
+def test_retry_is_answered_on_follower_with_hung_disk() -> None:
+    """The leader assumes that the entry is still in transit and does not log another."""
     world = World(1)
     leader = world.lead(3)
     follower = leader.number % 3 + 1
@@ -99,13 +99,13 @@ def test_a_repeat_is_answered_on_a_follower_whose_disk_hangs() -> None:
     assert world.commit(follower, change, seconds=1) == world.commit(follower, change, seconds=1)
 
 
-def test_a_follower_gets_through_more_large_changes_than_its_link_holds() -> None:
-    """All went at once, and its acknowledgements behind their copies. Callers that repeat kept it so for ever."""
+def test_follower_commits_more_large_proposals_than_link_can_queue() -> None:
+    """Regression: all were sent at once, ahead of the acknowledgements, and client retries sustained the congestion."""
     assert Narrow(3).commits(80, 500_000, seconds=10)
 
 
-def test_a_new_leader_sends_once_what_a_distant_voter_lacks() -> None:
-    """It sent 2 MB for each append that was refused, and nothing was committed until all those copies had arrived."""
+def test_new_leader_sends_missing_entries_once_to_distant_voter() -> None:
+    """Regression: each rejected append triggered another 2 MB, and nothing was committed until all copies arrived."""
     world = Narrow(3)
     leader = world.leader()
     assert leader is not None

@@ -1,4 +1,4 @@
-"""What counts as committed: entries of the leader's own term that a majority has on its disks (paper 5.3, 5.4.2)."""
+"""The commit rule: an entry of the leader's term must be durable on a majority (Raft paper 5.3, 5.4.2)."""
 
 from collections.abc import Callable, Collection
 
@@ -14,13 +14,13 @@ NEVER = 1000.0
 
 
 def _stop_disk(member: Member) -> None:
-    """What this member's log is given from now on reaches no disk, not even as its power fails."""
+    """Stop a member's log writes from reaching its disk, even during a power loss."""
     member.workers[0]._delay = lambda: NEVER
     member.workers[0].die = lambda disk, chance: None  # type: ignore[method-assign]
 
 
 def _stand(world: World, candidate: Member, *others: Member) -> None:
-    """Let a member win the next term: nobody else stands meanwhile."""
+    """Let `candidate` win the next term by postponing the elections of `others`."""
 
     def leads() -> bool:
         for other in others:
@@ -31,7 +31,7 @@ def _stand(world: World, candidate: Member, *others: Member) -> None:
 
 
 def _an_entry_of_an_older_term(off: Collection[str] = ()) -> None:
-    """A majority holds it, and yet it can be lost: only one of the leader's own term behind it makes it safe."""
+    """An entry of an older term can be lost even on a majority, until an entry of the leader's term follows it."""
     world = World(seed=1, off=off)
     world.slow_disk = 0.0
     world.found(3)
@@ -39,29 +39,29 @@ def _an_entry_of_an_older_term(off: Collection[str] = ()) -> None:
     _stand(world, a, b, c)
     world.commit(1, raise_counter(a.running.state, 1, "first"))
 
-    x = a.running.journal.last + 1  # A appends X alone
+    x = a.running.journal.last + 1  # Only A appends X.
     call = world.propose(1, raise_counter(a.running.state, 1, "x"), patience=NEVER)
     assert world.run(1, lambda: a.running.journal.last == x)
     world.partition([1])
     world.run(0.1)
     assert a.running.journal.durable == x
 
-    _stand(world, c, b)  # C wins the next term, and only C has its first entry
+    _stand(world, c, b)  # C wins the next term, and only C has that term's first entry.
     world.partition([3])
     world.run(0.1)
     assert (b.running.journal.last, c.running.journal.durable) == (x - 1, x)
 
-    world.blocked.discard((1, 2))  # A wins again with B's vote
+    world.blocked.discard((1, 2))  # A wins again with B's vote.
     world.link_up(1, 2)
     term = c.running.core.term + 1
     assert world.run(5, lambda: a.running.journal.term == term and a.running.journal.settled)
     _stop_disk(a)
     world.run(0.1)
     assert a.running.core.is_leader
-    assert a.running.journal.durable == x < a.running.core.match(2)  # B has A's first entry, A's disk has not
+    assert a.running.journal.durable == x < a.running.core.match(2)  # B has A's first entry, but A's disk does not.
     answered = list(call.results)
 
-    for number in world.members:  # the power fails everywhere; A and C return first, and C wins
+    for number in world.members:  # All lose power. A and C restart first, and C wins.
         world.kill(number)
     for number in (1, 3):
         world.start(number)
@@ -89,17 +89,15 @@ def _an_entry_that_the_leader_has_not_on_its_disk(off: Collection[str] = ()) -> 
         ("own_entries_are_durable", _an_entry_that_the_leader_has_not_on_its_disk),
     ],
 )
-def test_it_is_not_committed_and_would_be_without_the_rule(
-    rule: str, schedule: Callable[[Collection[str]], None]
-) -> None:
+def test_commit_rule_prevents_unsafe_commit(rule: str, schedule: Callable[[Collection[str]], None]) -> None:
     schedule(())
     with pytest.raises((Broken, AssertionError)):
         schedule((rule,))
 
 
 @pytest.mark.parametrize(("size", "most"), [(10, UNCOMMITTED[0]), (500_000, 9)])
-def test_what_nobody_commits_does_not_pile_up(size: int, most: int) -> None:
-    """The disks of the others are full: their links live, and the leader's log would grow without end."""
+def test_uncommitted_entries_are_bounded(size: int, most: int) -> None:
+    """If the followers' disks are full but their links are up, the leader's log could grow without limit."""
     lone = Lone()
     lone.lead()
     for _ in range(most + 20):
@@ -110,11 +108,11 @@ def test_what_nobody_commits_does_not_pile_up(size: int, most: int) -> None:
     assert lone.results, "what waited came into the log once there was room"
 
 
-def test_who_has_just_become_the_only_voter_starts_on_a_full_disk_with_all_that_it_has_acknowledged() -> None:
+def test_new_sole_voter_restarts_on_full_disk_with_acknowledged_writes() -> None:
     lone = Lone((1, 2))
     lone.lead()
     lone.worker.held = True
-    lone.wait(IDLE_COMMIT + 0.02)  # a sync is under way, so that both share the next record
+    lone.wait(IDLE_COMMIT + 0.02)  # A sync is in progress, so both proposals share the next record.
     lone.propose(change=transaction(lone.driver.state, 1, writes=(member_put(2, voter=False),)))
     lone.propose(b"last")
     lone.worker.held = False
@@ -127,7 +125,7 @@ def test_who_has_just_become_the_only_voter_starts_on_a_full_disk_with_all_that_
     assert lone.driver.state.get("t", "", "n") == acknowledged
 
 
-def test_the_only_voter_that_starts_on_a_full_disk_piles_up_no_questions() -> None:
+def test_sole_voter_on_full_disk_does_not_accumulate_read_requests() -> None:
     lone = Lone((1,))
     lone.disk.full = True
     lone.start()
@@ -136,7 +134,7 @@ def test_the_only_voter_that_starts_on_a_full_disk_piles_up_no_questions() -> No
     assert len(lone.driver.reads._questions) == 1
 
 
-def test_a_start_on_a_full_disk_writes_again_what_it_has_read_and_not_what_is_left_of_it() -> None:
+def test_startup_on_full_disk_rewrites_log_despite_cache_eviction() -> None:
     lone = Lone((1,))
     lone.wait(IDLE_COMMIT + 0.1)
     lone.worker.held = True

@@ -1,4 +1,4 @@
-"""Who waits for a condition of the log (`raft/conditions.py`)."""
+"""Tasks that wait for a predicate on the Raft state."""
 
 import pytest
 import trio
@@ -7,7 +7,7 @@ import trio.testing
 from lxdnode.raft.conditions import Conditions
 
 
-async def test_only_the_task_whose_condition_holds_goes_on(nursery: trio.Nursery) -> None:
+async def test_only_task_with_true_predicate_wakes(nursery: trio.Nursery) -> None:
     conditions, true, done = Conditions(), set[str](), list[str]()
 
     async def wait(name: str) -> None:
@@ -23,7 +23,7 @@ async def test_only_the_task_whose_condition_holds_goes_on(nursery: trio.Nursery
     assert done == ["b"]
 
 
-async def test_the_error_of_a_condition_goes_to_who_waits_and_not_to_the_log() -> None:
+async def test_predicate_error_is_raised_in_waiting_task() -> None:
     conditions, known = Conditions(), {"a": False}
 
     async def wait() -> None:

@@ -1,4 +1,4 @@
-"""A member that lost its store, or finds it damaged, fetches it from the others, and breaks nothing meanwhile."""
+"""A member with a lost or corrupt store resyncs from the others without violating safety."""
 
 import errno
 
@@ -15,7 +15,7 @@ from tests.harness.turnover import Turnover
 
 
 def _calm(off: tuple[str, ...] = ()) -> tuple[World, int, int, int]:
-    """Three members at rest: world, leader and the two others."""
+    """Return an idle three-member simulation, its leader and its two followers."""
     world = World(seed=3, off=off)
     leader = world.lead(3)
     world.commit(leader.number, raise_counter(leader.running.state, leader.number, "first"))
@@ -30,7 +30,7 @@ def _lose(world: World, number: int) -> None:
     world.start(number)
 
 
-def test_a_follower_without_its_store_gets_it_back_and_votes_again() -> None:
+def test_follower_resyncs_lost_store_and_votes_again() -> None:
     world, leader, one, _ = _calm()
     Turnover(world)
     _lose(world, one)
@@ -40,7 +40,7 @@ def test_a_follower_without_its_store_gets_it_back_and_votes_again() -> None:
     assert world.healed == 1
 
 
-def test_a_leader_without_its_store_gets_it_back_from_the_next_one() -> None:
+def test_leader_resyncs_lost_store_from_next_leader() -> None:
     world, leader, _, _ = _calm()
     Turnover(world)
     _lose(world, leader)
@@ -49,7 +49,7 @@ def test_a_leader_without_its_store_gets_it_back_from_the_next_one() -> None:
 
 
 def _committed_by_one_that_forgets(off: tuple[str, ...] = ()) -> None:
-    """A leader and a follower commit what the third does not get; the follower loses it, and the leader goes away."""
+    """Commit on the leader and one follower only, then lose that follower's store and stop the leader."""
     world, leader, forgetful, late = _calm(off)
     world.partition([late])
     state = world.members[leader].running.state
@@ -63,16 +63,16 @@ def _committed_by_one_that_forgets(off: tuple[str, ...] = ()) -> None:
     world.settle()
 
 
-def test_who_lost_its_log_elects_nobody_before_the_others_have_agreed() -> None:
+def test_member_with_lost_log_does_not_vote_before_demotion() -> None:
     _committed_by_one_that_forgets()
 
 
-def test_without_the_demotion_a_commit_is_lost() -> None:
+def test_commit_is_lost_without_demotion() -> None:
     with pytest.raises((Broken, AssertionError), match="leads|lacks|another entry"):
         _committed_by_one_that_forgets(off=("lost_votes_are_demoted",))
 
 
-def test_a_log_in_the_place_of_a_lost_one_gives_no_vote_in_the_term_of_its_demotion() -> None:
+def test_recreated_log_does_not_vote_in_demotion_term() -> None:
     lone = Lone(lost_term=4)
     began = pack([], LEVEL, Members((2, 3, 4), (1,))), 2, 1
     lone.append(2, 1, [began], term=4)
@@ -83,8 +83,8 @@ def test_a_log_in_the_place_of_a_lost_one_gives_no_vote_in_the_term_of_its_demot
     assert [message["term"] for message in lone.sent("response_vote", to=3)] == [5]
 
 
-def test_the_configurations_of_its_past_do_not_let_it_stand() -> None:
-    """Its first entries say that it is the only voter, as it was once."""
+def test_replayed_old_configuration_does_not_start_election() -> None:
+    """The member's earliest entries list it as the only voter."""
     lone = Lone(lost_term=4, copy_until=50)
     began = pack([], LEVEL, Members((1,))), 2, 1
     lone.append(2, 1, [began], term=4, commit_index=2)
@@ -111,17 +111,17 @@ def _a_member_begins_anew(member: int, off: tuple[str, ...] = ()) -> None:
 
 
 @pytest.mark.parametrize("member", [2, 4], ids=["voter", "learner"])
-def test_who_lost_entries_is_sent_what_it_had_acknowledged(member: int) -> None:
+def test_leader_resends_acknowledged_entries_after_reset(member: int) -> None:
     _a_member_begins_anew(member)
 
 
-def test_without_the_rule_it_would_never_be_sent_that_again() -> None:
+def test_entries_are_not_resent_without_reset_rule() -> None:
     with pytest.raises(AssertionError):
         _a_member_begins_anew(4, off=("lost_entries_are_sent_again",))
 
 
 def _replaced_and_forgotten(off: tuple[str, ...] = ()) -> None:
-    """One of three voters was replaced while it was off; it meets another one that has just lost its store."""
+    """Partition a voter that was replaced while offline together with a member that has just lost its store."""
     world = World(seed=1, off=off)
     world.slow_disk = 0.0
     world.found(4, voters=3)
@@ -136,7 +136,7 @@ def _replaced_and_forgotten(off: tuple[str, ...] = ()) -> None:
         world.commit(leader.number, raise_counter(leader.running.state, leader.number, "while it is away"))
     _lose(world, forgetful)
     assert world.run(20, lambda: world.members[forgetful].alive)
-    world.members[forgetful].disk.slowness = 3000.0  # its new log stays empty for a while
+    world.members[forgetful].disk.slowness = 3000.0  # Its new log stays empty for a while.
     world.run(0.3)
     world.partition([away, forgetful])
     world.members[forgetful].disk.slowness = 1.0
@@ -145,16 +145,16 @@ def _replaced_and_forgotten(off: tuple[str, ...] = ()) -> None:
     world.settle(120)
 
 
-def test_who_forgot_does_not_elect_one_that_was_replaced() -> None:
+def test_resyncing_member_does_not_elect_replaced_voter() -> None:
     _replaced_and_forgotten()
 
 
-def test_without_the_rule_two_clusters_would_commit() -> None:
+def test_split_brain_occurs_if_resyncing_member_votes() -> None:
     with pytest.raises(Broken, match="lacks committed entry"):
         _replaced_and_forgotten(off=("who_forgot_elects_nobody",))
 
 
-def test_a_rotten_snapshot_of_the_leader_is_written_anew() -> None:
+def test_corrupt_leader_snapshot_is_rewritten() -> None:
     world, leader, one, _ = _calm()
     Storm(world).rage(6, faults=False)
     leading = world.leader()
@@ -166,7 +166,7 @@ def test_a_rotten_snapshot_of_the_leader_is_written_anew() -> None:
     world.settle()
 
 
-def test_a_snapshot_that_the_leader_cannot_read_is_written_anew() -> None:
+def test_unreadable_leader_snapshot_is_rewritten() -> None:
     world, number, late, _ = _calm()
     leader = world.members[number]
     world.kill(late)
@@ -189,7 +189,7 @@ def test_a_snapshot_that_the_leader_cannot_read_is_written_anew() -> None:
 
 
 @pytest.mark.parametrize("kind", ["journal-", "snapshot-"])
-def test_every_flipped_bit_is_found(kind: str) -> None:
+def test_flipped_bits_are_detected(kind: str) -> None:
     world, _, one, _ = _calm()
     Storm(world).rage(6, faults=False)
     world.kill(one)
@@ -207,7 +207,7 @@ def test_every_flipped_bit_is_found(kind: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_damaged_stores_under_faults(seed: int) -> None:
+def test_store_corruption_under_random_faults(seed: int) -> None:
     world = World(seed)
     world.found(world.chance.choice([3, 5]))
     Turnover(world, len(world.members))
@@ -215,7 +215,7 @@ def test_damaged_stores_under_faults(seed: int) -> None:
     world.settle()
 
 
-def test_flip_leaves_the_size() -> None:
+def test_corruption_helper_preserves_file_sizes() -> None:
     world, _, one, _ = _calm()
     world.kill(one)
     before = {name: world.members[one].disk.size(name) for name in world.members[one].disk.names()}
@@ -224,8 +224,8 @@ def test_flip_leaves_the_size() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_member_that_starts_again_learns_the_reports_of_all(seed: int) -> None:
-    """It drops what the leader sends until it has heard the others, one of whom is away."""
+def test_restarted_member_receives_leader_report(seed: int) -> None:
+    """It drops the leader's messages until it has heard from the others, one of which is offline."""
     world = World(seed)
     leader = world.lead(5)
     leader.running.liveness.report = b"of the leader"

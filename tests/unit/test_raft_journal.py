@@ -1,4 +1,4 @@
-"""The journal's files: whatever a power cut leaves of the last record opens, and damage elsewhere stops the member."""
+"""The write-ahead log: a torn last record is recovered, and corruption elsewhere stops the member."""
 
 import errno
 import random
@@ -33,7 +33,7 @@ def _written(disk: MemoryDisk | Directory, entries: int = 5) -> tuple[Journal, s
     return journal, files
 
 
-def test_what_was_written_is_read_back(tmp_path: Path) -> None:
+def test_log_round_trips_through_files(tmp_path: Path) -> None:
     disk = Directory(tmp_path)
     written, _ = _written(disk)
     disk.close()
@@ -44,7 +44,7 @@ def test_what_was_written_is_read_back(tmp_path: Path) -> None:
     assert (read.term, read.vote, read.members) == (3, 2, Members((1, 2, 3)))
 
 
-def test_a_journal_cut_at_every_byte_of_its_last_record_opens() -> None:
+def test_log_truncated_at_any_byte_of_last_record_opens() -> None:
     disk = MemoryDisk(random.Random(1))
     journal, files = _written(disk)
     before = disk.size("journal-00000001")
@@ -61,12 +61,12 @@ def test_a_journal_cut_at_every_byte_of_its_last_record_opens() -> None:
             assert (read.last, read.last_term, read.term, read.vote) == (5, 4, 4, None)
         else:
             assert (read.last, read.last_term, read.term, read.vote) == (6, 3, 3, 2)
-        read.add(*entry(read.last + 1, 9))  # and it can go on
+        read.add(*entry(read.last + 1, 9))  # The log is still writable.
         files.write(read.take())
         assert segments.load(torn)[0][:] == read[:]
 
 
-def test_damage_behind_which_something_was_synced_stops_the_member() -> None:
+def test_corruption_before_last_record_is_detected() -> None:
     disk = MemoryDisk(random.Random(1))
     _written(disk)
     whole = disk.read("journal-00000001")
@@ -80,14 +80,14 @@ def test_damage_behind_which_something_was_synced_stops_the_member() -> None:
             segments.load(bad)
 
 
-def test_segments_follow_each_other_and_old_ones_go() -> None:
+def test_segments_rotate_and_old_ones_are_dropped() -> None:
     disk = MemoryDisk(random.Random(1))
     files = segments.Segments.create(disk, HEAD)
     journal = Journal(HEAD, segment_limit=2000)
     for index in range(2, 200):
         journal.add(*entry(index, 1))
         journal.commit = index - 3
-        if index % 20 == 0:  # a new leader contradicts what is not committed
+        if index % 20 == 0:  # A new leader overwrites uncommitted entries.
             journal.cut(index - 1)
             journal.add(*entry(index - 1, 1))
             journal.add(*entry(index, 1))
@@ -102,7 +102,7 @@ def test_segments_follow_each_other_and_old_ones_go() -> None:
     assert read.entries(journal.base + 1, 400) == journal.entries(journal.base + 1, 400)
 
 
-def test_a_full_disk_loses_nothing_and_is_tried_again() -> None:
+def test_write_on_full_disk_is_retried_without_loss() -> None:
     lone = Lone(voters=(1,))
     append = lone.disk.append
 
@@ -123,7 +123,7 @@ def test_a_full_disk_loses_nothing_and_is_tried_again() -> None:
     assert lone.driver.state.get("t", "", "n") is not None
 
 
-def test_what_others_forward_does_not_pile_up_while_the_only_voter_has_no_room() -> None:
+def test_forwarded_proposals_are_dropped_while_sole_voter_is_full() -> None:
     lone = Lone(voters=(1,), learners=(2,))
     lone.disk.full = True
     lone.propose()
@@ -139,13 +139,13 @@ def test_what_others_forward_does_not_pile_up_while_the_only_voter_has_no_room()
     assert lone.driver.state.get("t", "", "forwarded") is not None
 
 
-def test_a_write_that_failed_for_want_of_room_counts_for_nothing() -> None:
+def test_write_that_failed_with_enospc_is_not_acknowledged() -> None:
     assert _loses_nothing_on_a_full_disk()
     assert not _loses_nothing_on_a_full_disk(off=("full_disks_refuse",))
 
 
 def _loses_nothing_on_a_full_disk(off: tuple[str, ...] = ()) -> bool:
-    """Whether what was acknowledged while the disk was full is there after a power cut."""
+    """Return whether a write acknowledged on a full disk, if any, survives a power loss."""
     lone = Lone(voters=(1,), off=off)
     lone.disk.full = True
     lone.propose()
@@ -156,7 +156,7 @@ def _loses_nothing_on_a_full_disk(off: tuple[str, ...] = ()) -> bool:
     return not acknowledged or lone.driver.state.get("t", "", "n") is not None
 
 
-def test_a_disk_that_fails_to_sync_ends_the_member() -> None:
+def test_sync_failure_stops_member() -> None:
     lone = Lone(voters=(1,))
 
     def fail(name: str) -> None:
@@ -178,19 +178,19 @@ def _with_snapshot() -> Lone:
     return lone
 
 
-def test_a_restart_after_a_snapshot_continues() -> None:
+def test_restart_after_snapshot_restores_state() -> None:
     lone = _with_snapshot()
     lone.propose(b"last")
     tables, index = lone.driver.state.tables, lone.driver.state.index
     lone.lose_power()
     lone.wait(0.1)
     assert lone.driver.state.tables == tables
-    assert lone.driver.state.index == index + 1  # the new leader's own entry
+    assert lone.driver.state.index == index + 1  # The new leader's no-op entry.
 
 
 @pytest.mark.parametrize("off", [(), ("aligned",)])
-def test_a_crash_between_snapshot_and_journal_loses_nothing(off: tuple[str, ...]) -> None:  # fault 5
-    """A received snapshot is in place, the journal still ends before it."""
+def test_crash_between_snapshot_and_log_reset_loses_nothing(off: tuple[str, ...]) -> None:
+    """A received snapshot is stored, but the log still ends before it."""
     lone = Lone(off=off)
     lone.append(2, 2, [entry(3, 3)], term=3, commit_index=3)
     change = transaction(State(), 1, writes=(Put("t", "", "kept", b"acknowledged"),))
@@ -210,10 +210,10 @@ def test_a_crash_between_snapshot_and_journal_loses_nothing(off: tuple[str, ...]
         assert lone.driver.state.index == 51
 
 
-def test_a_journal_without_its_snapshot_stops_the_member() -> None:
+def test_log_without_its_snapshot_stops_member() -> None:
     lone = _with_snapshot()
     for _ in range(3000):
-        lone.driver.journal.segment_size = 1 << 30  # let segments go by
+        lone.driver.journal.segment_size = 1 << 30  # Force a segment rotation.
         lone.propose()
         if "journal-00000001" not in lone.disk.names():
             break
@@ -223,7 +223,7 @@ def test_a_journal_without_its_snapshot_stops_the_member() -> None:
         lone.start()
 
 
-def test_a_snapshot_that_cannot_be_read_stops_the_member() -> None:  # fault 14
+def test_corrupt_snapshot_stops_member() -> None:
     lone = _with_snapshot()
     name = snapshot.newest(lone.disk)
     assert name is not None
@@ -235,8 +235,7 @@ def test_a_snapshot_that_cannot_be_read_stops_the_member() -> None:  # fault 14
 
 
 def _writes_again_what_a_killed_process_wrote(off: tuple[str, ...] = ()) -> bool:
-    """Whether an entry that was acknowledged is there after a power cut, when the process that wrote it was killed
-    before its sync."""
+    """Return whether an acknowledged entry survives a power loss if its writer was killed before syncing it."""
     lone = Lone(off=off)
     lone.append(2, 2, [entry(3, 3)], term=3)
     lone.kill_writing(lambda: lone.append(2, 3, [entry(4, 3)], term=3), operations=1)
@@ -247,13 +246,13 @@ def _writes_again_what_a_killed_process_wrote(off: tuple[str, ...] = ()) -> bool
     return lone.driver.journal.last == 4
 
 
-def test_what_a_start_reads_is_made_durable_before_it_counts() -> None:
+def test_log_read_at_startup_is_synced_before_acknowledging() -> None:
     assert _writes_again_what_a_killed_process_wrote()
     assert not _writes_again_what_a_killed_process_wrote(off=("starts_renew",))
 
 
-def test_nothing_leaves_before_what_a_start_read_is_durable() -> None:
-    """Neither an acknowledgement nor a vote: the one that was given may be in memory alone."""
+def test_no_ack_or_vote_is_sent_before_startup_sync() -> None:
+    """The previous vote or entries may exist only in the page cache."""
     lone = Lone()
     lone.hear(2, "request_vote", term=9, last_log_index=9, last_log_term=8)
     lone.outbox.clear()
@@ -267,8 +266,8 @@ def test_nothing_leaves_before_what_a_start_read_is_durable() -> None:
     assert lone.outbox
 
 
-def test_a_log_that_a_failed_sync_left_in_memory_is_written_again() -> None:
-    """The kernel takes it for written: another sync alone would do nothing."""
+def test_log_is_rewritten_after_failed_sync() -> None:
+    """The kernel has marked the pages clean, so another sync would not write them."""
     lone = Lone()
     lone.disk.failing = True
     with pytest.raises(OSError, match="input/output"):
@@ -282,7 +281,7 @@ def test_a_log_that_a_failed_sync_left_in_memory_is_written_again() -> None:
 
 
 def _opens_after_a_write_behind_a_torn_end(off: tuple[str, ...] = ()) -> bool:
-    """A write that fails half way on a full disk, cutting it off fails as well, and there is room again."""
+    """Return whether the log opens after a partial write and its truncation both failed and space was freed."""
     lone = Lone(voters=(1,), off=off)
     append, truncate = lone.disk.append, lone.disk.truncate
 
@@ -298,7 +297,7 @@ def _opens_after_a_write_behind_a_torn_end(off: tuple[str, ...] = ()) -> bool:
     lone.disk.append = append  # type: ignore[method-assign]
     lone.wait(1.5)
     assert lone.driver.disk_full, "nothing may follow the torn end"
-    lone.start()  # which writes nothing that a full disk would refuse
+    lone.start()  # Startup writes nothing that needs free space.
     lone.disk.truncate = truncate  # type: ignore[method-assign]
     lone.wait(1.5)
     lone.propose()
@@ -310,12 +309,12 @@ def _opens_after_a_write_behind_a_torn_end(off: tuple[str, ...] = ()) -> bool:
     return lone.driver.state.get("t", "", "n") is not None
 
 
-def test_nothing_is_written_behind_a_torn_end() -> None:
+def test_nothing_is_appended_after_torn_record() -> None:
     assert _opens_after_a_write_behind_a_torn_end()
     assert not _opens_after_a_write_behind_a_torn_end(off=("torn_ends_are_cut",))
 
 
-def test_files_that_cannot_be_removed_keep_nobody_up() -> None:
+def test_failure_to_delete_old_files_does_not_block_writes() -> None:
     lone = _with_snapshot()
 
     def fail(name: str) -> None:
@@ -337,8 +336,8 @@ def _large(lone: Lone, value: bytes) -> LogEntry:
 
 
 @pytest.mark.parametrize("sector", range(8))
-def test_a_record_that_lacks_a_sector_was_never_written(sector: int) -> None:
-    """The power failed in its sync: its end is on the disk, a part before it is not."""
+def test_last_record_with_missing_sector_is_discarded(sector: int) -> None:
+    """Power failed during the sync: the record's end reached the disk, but an earlier sector did not."""
     lone = Lone()
     name, start = "journal-00000001", lone.disk.size("journal-00000001")
     lone.append(2, 2, [_large(lone, b"value" * 40)], term=3)
@@ -354,7 +353,7 @@ def test_a_record_that_lacks_a_sector_was_never_written(sector: int) -> None:
     assert lone.driver.journal.last == 3
 
 
-def test_a_member_that_starts_on_a_full_disk_follows_its_leader() -> None:
+def test_member_started_on_full_disk_follows_leader() -> None:
     lone = Lone()
     lone.append(2, 2, [entry(3, 3)], term=3)
     lone.disk.full = True
@@ -364,8 +363,8 @@ def test_a_member_that_starts_on_a_full_disk_follows_its_leader() -> None:
     assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 4
 
 
-def test_a_wrong_bit_is_damage_also_before_a_record_with_holes() -> None:
-    """The record with the bit was synced before the next one was written, which the power cut tore."""
+def test_bit_flip_before_torn_record_is_corruption() -> None:
+    """The corrupt record was synced before the torn one was written."""
     synced, torn = bytearray(frame(b"acknowledged" * 40)), frame(bytes(range(1, 256)) * 8)
     torn = torn[:600] + bytes(1024) + torn[1624:]
     assert is_torn(bytes(synced) + torn, len(synced))
@@ -374,8 +373,8 @@ def test_a_wrong_bit_is_damage_also_before_a_record_with_holes() -> None:
 
 
 @pytest.mark.parametrize("bit", range(8 * 12))
-def test_a_wrong_bit_in_a_head_is_damage_also_before_a_torn_record(bit: int) -> None:
-    """Its length can say more than there is, as that of a torn one does."""
+def test_header_bit_flip_before_torn_record_is_corruption(bit: int) -> None:
+    """A corrupt length can point past the end of the file, like that of a torn record."""
     synced, torn = bytearray(frame(b"acknowledged" * 40)), frame(bytes(range(1, 256)) * 8)
     synced[bit // 8] ^= 1 << bit % 8
     for end in (torn[:22], torn[:600] + bytes(1024) + torn[1624:]):
@@ -383,8 +382,8 @@ def test_a_wrong_bit_in_a_head_is_damage_also_before_a_torn_record(bit: int) -> 
 
 
 @pytest.mark.parametrize("start", range(SECTOR - 11, SECTOR))
-def test_a_record_is_torn_wherever_its_head_is_cut(start: int) -> None:
-    """Half of its length may be in a sector that was never written."""
+def test_record_with_partially_written_header_is_torn(start: int) -> None:
+    """Part of the length field may be in a sector that was never written."""
     record = frame(bytes(range(1, 256)) * 8)
     written = SECTOR - start
     data = b"x" * start + record[:written] + bytes(SECTOR) + record[written + SECTOR :]

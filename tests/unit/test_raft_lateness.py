@@ -1,4 +1,4 @@
-"""The histogram of late steps, on a real log whose loop is held."""
+"""The histogram of event loop lag."""
 
 import time
 from pathlib import Path
@@ -12,11 +12,11 @@ from tests.harness.changes import member_put, transaction
 
 
 def counted(lateness: Lateness, least: float) -> int:
-    """How many steps were later than about `least` seconds."""
+    """Return the number of steps that were more than about `least` seconds late."""
     return sum(count for count, bound in zip(lateness.counts, [*BOUNDS, float("inf")], strict=True) if bound > least)
 
 
-async def test_a_loop_that_is_held_is_seen_as_late(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_blocked_event_loop_is_recorded_as_lag(tmp_path: Path, nursery: trio.Nursery) -> None:
     initial = transaction(State(), 1, writes=(member_put(1, voter=True),))
     log = Log.create(tmp_path / "raft", cluster="test", initial=initial)
     await nursery.start(log.run)
@@ -26,7 +26,7 @@ async def test_a_loop_that_is_held_is_seen_as_late(tmp_path: Path, nursery: trio
     assert counted(log.lateness, 0.1) > before
 
 
-def test_every_lateness_has_a_bucket() -> None:
+def test_every_lag_value_has_a_bucket() -> None:
     lateness = Lateness()
     for seconds in (-1.0, 0.0, 0.05, 1.0, 1e9):
         lateness.record(seconds)

@@ -1,4 +1,4 @@
-"""Who leads, as the others see it: nobody, when the leader is silent."""
+"""Leader election and failover with silent leaders, slow or full disks and demoted voters."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.harness.turnover import put_member
 
 
 @pytest.mark.parametrize(("voters", "learners"), [((1, 2, 3), ()), ((2, 3, 4), (1,))])
-def test_a_leader_that_falls_silent_is_none_any_more(voters: tuple[int, ...], learners: tuple[int, ...]) -> None:
+def test_silent_leader_is_forgotten(voters: tuple[int, ...], learners: tuple[int, ...]) -> None:
     lone = Lone(voters=voters, learners=learners)
     lone.append(2, 2, term=3)
     assert lone.driver.core.leader == 2
@@ -20,8 +20,8 @@ def test_a_leader_that_falls_silent_is_none_any_more(voters: tuple[int, ...], le
     assert lone.driver.core.leader == 2
 
 
-def test_who_has_no_vote_knows_that_its_leader_lost_the_majority() -> None:
-    """That one lives and is linked still: it would be asked in vain."""
+def test_learner_detects_that_leader_lost_quorum() -> None:
+    """The former leader is still connected, but forwarding requests to it would be pointless."""
     lone = Lone(voters=(2, 3, 4), learners=(1,))
     lone.append(2, 2, term=3)
     for member in (3, 4):
@@ -32,8 +32,8 @@ def test_who_has_no_vote_knows_that_its_leader_lost_the_majority() -> None:
 
 
 @pytest.mark.parametrize("place", range(4))
-def test_a_leader_with_a_full_disk_finds_one_that_can_lead(place: int) -> None:
-    """Another disk is full as well, and its member says nothing when it is asked to lead. Three of five have room."""
+def test_leader_with_full_disk_transfers_to_capable_member(place: int) -> None:
+    """A second member is also full and ignores the transfer request. Three of the five have free space."""
     world = World(seed=1)
     leader = world.lead(5)
     world.commit(leader.number, raise_counter(leader.running.state, leader.number, "first"))
@@ -41,15 +41,15 @@ def test_a_leader_with_a_full_disk_finds_one_that_can_lead(place: int) -> None:
     others = [member for member in world.members.values() if member is not leader]
     for member in (leader, others[place]):
         member.disk.full = True
-    world.run(3)  # both notice it as they write up to where the log is committed
+    world.run(3)  # Both notice when they persist the commit index.
     assert leader.running.disk_full and others[place].running.disk_full
     able = others[place - 1]
     world.commit(able.number, raise_counter(able.running.state, able.number, "second"), 10)
     assert world.leader() not in (leader, others[place])
 
 
-def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
-    """It gives no error, for hours: nothing in the memory of its member may grow for so long."""
+def test_leader_with_hung_disk_is_replaced() -> None:
+    """A hung disk may report no error for hours, and the member's memory use must stay bounded meanwhile."""
     world = World(seed=3)
     leader = world.lead(3)
     other = next(member for member in world.members.values() if member is not leader)
@@ -63,8 +63,8 @@ def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
 
 
 @pytest.mark.parametrize(("before", "after"), [(5, 0), (0, 6)])
-def test_who_leads_again_awaits_no_answers_to_entries_that_were_cut(before: int, after: int) -> None:
-    """They would count as in flight for ever, and leave no room for others. No link breaks: that forgets them too."""
+def test_reelected_leader_forgets_truncated_in_flight_entries(before: int, after: int) -> None:
+    """They would fill the send window forever. No link is dropped here, because that also clears them."""
     world = World(seed=1)
     leader = world.lead(3)
     others = [number for number in world.members if number != leader.number]
@@ -93,8 +93,8 @@ def test_who_leads_again_awaits_no_answers_to_entries_that_were_cut(before: int,
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_voters_whose_disks_are_all_slow_elect_a_leader(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A vote takes longer to be written than a candidate waits for it otherwise."""
+def test_election_succeeds_when_all_disks_are_slow(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Persisting a vote takes longer than the normal election timeout."""
     world = World(seed)
     leader = world.lead(5)
     world.run(1)
@@ -105,10 +105,8 @@ def test_voters_whose_disks_are_all_slow_elect_a_leader(seed: int, monkeypatch: 
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_two_voters_that_need_one_with_a_slow_disk_do_not_split_the_votes_for_ever(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Both ask it while it writes. If it answered when it is done, they would stand at the same moment, each time."""
+def test_slow_voter_does_not_cause_endless_split_votes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If it answered both candidates when its write completes, they would always start elections simultaneously."""
     world = World(seed)
     leader = world.lead(5)
     world.run(1)
@@ -121,8 +119,8 @@ def test_two_voters_that_need_one_with_a_slow_disk_do_not_split_the_votes_for_ev
     assert world.run(20, lambda: any(member.running.core.established for member in (slow, *fast)))
 
 
-def test_who_has_lost_its_vote_leads_until_the_last_voter_knows_of_it() -> None:
-    """That one led, and a power cut took the entry from its disk: it cannot be elected by who has the entry."""
+def test_demoted_member_leads_until_last_voter_has_demotion() -> None:
+    """The remaining voter lost the entry in a power cut, so a member that has the entry cannot vote for it."""
     lone = _demoted((2,))
     assert lone.sent("prevote", to=2)
     lone.hear(2, "prevote_ok", asked=lone.driver.core.term)
@@ -133,8 +131,8 @@ def test_who_has_lost_its_vote_leads_until_the_last_voter_knows_of_it() -> None:
     assert lone.sent("timeout_now", to=2)
 
 
-def test_a_question_of_a_former_process_is_not_answered_to_the_next() -> None:
-    """It lay unread when the link broke (seed 9830): the leader had been held."""
+def test_barrier_request_from_old_connection_is_not_answered() -> None:
+    """Regression (seed 9830): the request was still unread when the link dropped, because the leader was paused."""
     lone = Lone()
     lone.lead()
     lone.driver.inbox.append((2, {"type": "barrier", "term": lone.driver.core.term, "token": 7}))
@@ -146,8 +144,8 @@ def test_a_question_of_a_former_process_is_not_answered_to_the_next() -> None:
     assert lone.sent("barrier_ok", to=2) == []
 
 
-def test_three_of_four_voters_elect_when_only_who_loses_its_vote_has_heard_of_that() -> None:
-    """The other two need its vote, and do not get it, since its log is longer."""
+def test_election_succeeds_when_only_demoted_voter_has_demotion() -> None:
+    """The other two voters need its vote, which it denies because its log is longer."""
     world = World(seed=1)
     leader = world.lead(4)
     world.run(1)
@@ -164,7 +162,7 @@ def test_three_of_four_voters_elect_when_only_who_loses_its_vote_has_heard_of_th
 
 
 def _demoted(voters: tuple[int, ...]) -> Lone:
-    """Member 1 has the entry that leaves `voters` alone with a vote, and has heard nothing since."""
+    """Return member 1 after it received the entry that leaves only `voters` voting, and nothing since."""
     lone = Lone(voters=(1, *voters))
     change = transaction(lone.driver.state, 2, writes=(member_put(1, voter=False),))
     lone.append(2, 2, [(pack([encode(change)], LEVEL, Members(voters, (1,))), 3, 3)], term=3)
@@ -172,8 +170,8 @@ def _demoted(voters: tuple[int, ...]) -> Lone:
     return lone
 
 
-def test_who_has_lost_its_vote_needs_a_majority_of_the_others() -> None:
-    assert not _demoted((2, 3)).sent("prevote")  # the library would be content with one of them
+def test_demoted_candidate_needs_majority_of_remaining_voters() -> None:
+    assert not _demoted((2, 3)).sent("prevote")  # pysyncobj would accept one of the two votes.
     lone = _demoted((2, 3, 4))
     for member in (2, 3):
         assert not lone.sent("request_vote")
@@ -187,7 +185,7 @@ def test_who_has_lost_its_vote_needs_a_majority_of_the_others() -> None:
     assert lone.driver.core.established
 
 
-def test_a_promise_that_comes_behind_the_leader_does_not_count() -> None:
+def test_prevote_arriving_after_leader_contact_is_ignored() -> None:
     lone = Lone()
     lone.append(2, lone.driver.journal.last, term=5)
     while not lone.sent("prevote"):
@@ -197,8 +195,8 @@ def test_a_promise_that_comes_behind_the_leader_does_not_count() -> None:
     assert lone.driver.core.term == 5
 
 
-def test_promises_do_not_count_once_the_leader_is_heard_again() -> None:
-    """At its next timeout the member raised the term unasked, and so ended a lead that the others had."""
+def test_prevotes_are_discarded_on_leader_contact() -> None:
+    """Regression: at its next timeout the member skipped the pre-vote and deposed a healthy leader."""
     lone = Lone()
     lone.append(2, lone.driver.journal.last, term=5)
     while not lone.sent("prevote"):

@@ -1,4 +1,4 @@
-"""Members of different versions: what a newer one writes does no harm to an older one."""
+"""Mixed schema versions: entries and snapshots from a newer member must not harm an older one."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ from tests.harness.changes import transaction
 from tests.harness.lone import Lone, entry
 
 
-def test_an_entry_of_a_newer_level_is_kept_and_not_applied() -> None:
+def test_entry_of_newer_version_is_stored_but_not_applied() -> None:
     lone = Lone()
     command = pack([], LEVEL + 1)
     lone.append(2, 2, [(command, 3, 3), entry(4, 3)], term=3, commit_index=4)
@@ -24,7 +24,7 @@ def test_an_entry_of_a_newer_level_is_kept_and_not_applied() -> None:
     assert not lone.sent("prevote"), "it could not serve as leader"
 
 
-def test_a_leader_that_is_too_old_for_an_entry_leads_no_longer() -> None:
+def test_outdated_leader_steps_down() -> None:
     lone = Lone()
     lone.append(2, 2, [(pack([], LEVEL + 1), 3, 3)], term=3)
     lone.elect()
@@ -36,11 +36,11 @@ def test_a_leader_that_is_too_old_for_an_entry_leads_no_longer() -> None:
 
 
 def raising(lone: Lone, **fields: Any) -> Transaction:
-    """A transaction that raises the level."""
+    """Return a transaction that raises the schema version."""
     return transaction(lone.driver.state, 1, level=LEVEL + 1, **fields)
 
 
-def test_the_level_is_raised_by_an_entry_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_version_is_raised_in_separate_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lxdnode.raft.proposals.LEVEL", LEVEL + 1)
     lone = Lone()
     lone.lead()
@@ -54,7 +54,7 @@ def test_the_level_is_raised_by_an_entry_of_its_own(monkeypatch: pytest.MonkeyPa
     assert levels == [LEVEL, LEVEL + 1], "it waits until what is before it is applied"
 
 
-def test_a_raise_that_conflicts_stops_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_conflicting_version_raise_halts_no_member(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lxdnode.raft.proposals.LEVEL", LEVEL + 1)
     lone = Lone()
     lone.lead()
@@ -67,14 +67,14 @@ def test_a_raise_that_conflicts_stops_nobody(monkeypatch: pytest.MonkeyPatch) ->
     assert (lone.driver.halt.needs_level, lone.driver.state.level) == (None, LEVEL)
 
 
-def test_a_leader_raises_no_level_that_it_does_not_know() -> None:
+def test_leader_rejects_unknown_version() -> None:
     lone = Lone()
     lone.lead()
     lone.propose(change=raising(lone))
-    assert lone.results == [Refused(f"this member knows level {LEVEL}, not {LEVEL + 1}")]
+    assert lone.results == [Refused(f"this member supports schema version {LEVEL}, not {LEVEL + 1}")]
 
 
-def test_the_snapshot_of_a_newer_level_is_not_installed_nor_asked_for_again() -> None:
+def test_snapshot_of_newer_version_is_not_installed_or_refetched() -> None:
     lone = Lone()
     head = SnapshotHead(lone.driver.identity, 9, 3, lone.members, LEVEL + 1)
     data = b"".join(encode_snapshot(head, State(index=9, level=LEVEL + 1)))

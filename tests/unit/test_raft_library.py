@@ -1,4 +1,4 @@
-"""pysyncobj is used exactly as it was read: its source, the names that we touch, and the parts never reached."""
+"""Assumptions about pysyncobj: the reviewed source, the private names used and the code never reached."""
 
 import hashlib
 import re
@@ -21,12 +21,12 @@ from tests.harness.storm import Storm
 SOURCE = Path(syncobj.__file__)
 
 
-def test_the_source_is_the_one_that_was_read() -> None:
+def test_pysyncobj_source_matches_reviewed_version() -> None:
     digest = hashlib.sha256(SOURCE.read_bytes()).hexdigest()
     assert (VERSION, digest) == ("0.3.17", "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4")
 
 
-def test_private_names_stand_in_the_core_alone_and_exist() -> None:
+def test_private_names_exist_and_are_used_only_in_adapter() -> None:
     folder = Path(core.__file__).parent
     users = {path.name for path in folder.glob("*.py") if "_SyncObj__" in path.read_text()}
     assert users == {"core.py"}
@@ -44,8 +44,8 @@ def _forbid(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str) -> None:
     monkeypatch.setattr(owner, name, reached)
 
 
-def test_what_we_do_not_trust_is_never_reached(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its snapshots, callbacks, transmissions, membership, files and clock."""
+def test_untrusted_pysyncobj_code_is_never_called(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This covers its snapshots, callbacks, transport, membership changes, files and clock."""
     for name in ("serialize", "deserialize", "getTransmissionData", "setTransmissionData"):
         _forbid(monkeypatch, serializer.Serializer, name)
     mangled = ("doApplyCommand", "loadDumpFile", "doChangeCluster", "changeCluster", "updateClusterConfiguration")
@@ -61,19 +61,19 @@ def test_what_we_do_not_trust_is_never_reached(monkeypatch: pytest.MonkeyPatch) 
     assert world.snapshots or len(world.acknowledged) > 100
 
 
-def test_pickle_is_refused() -> None:
+def test_pickle_is_disabled() -> None:
     for name in ("loads", "dumps", "load"):
         with pytest.raises(RuntimeError, match="pickle"):
             getattr(syncobj.pickle, name)(b"")
 
 
-def test_time_stands_still_during_a_step() -> None:  # fault 20
+def test_clock_is_frozen_during_step() -> None:
     lone = Lone()
     lone.step(1.0)
     assert syncobj.monotonicTime() == lone.now
 
 
-def test_an_apply_that_fails_ends_the_member_and_skips_nothing(monkeypatch: pytest.MonkeyPatch) -> None:  # fault 7
+def test_failed_apply_stops_member_without_skipping_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     lone = Lone(voters=(1,))
     applied = lone.driver.core.applied
 
@@ -90,7 +90,7 @@ def test_an_apply_that_fails_ends_the_member_and_skips_nothing(monkeypatch: pyte
     assert lone.driver.state.get("t", "", "n") is not None
 
 
-def test_an_entry_of_nearly_a_megabyte_arrives_whole() -> None:  # fault 16
+def test_large_entries_are_replicated_intact() -> None:
 
     world = World(seed=3)
     world.found(3)
@@ -106,7 +106,7 @@ def test_an_entry_of_nearly_a_megabyte_arrives_whole() -> None:  # fault 16
             assert document.value == value
 
 
-def test_a_snapshot_is_sent_in_few_messages() -> None:  # fault 17
+def test_snapshot_is_sent_in_few_messages() -> None:
     world = World(seed=5)
     world.found(3)
     world.run(2.0)

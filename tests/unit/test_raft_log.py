@@ -1,4 +1,4 @@
-"""The log as the rest of the program uses it, with real files and threads: three members over streams in memory."""
+"""The public Raft API, with real files and threads and members connected by in-memory streams."""
 
 import time
 import uuid
@@ -30,7 +30,7 @@ async def _single(cluster: Cluster) -> Log:
     return await cluster.add(Log.create(cluster.folder / "1", cluster=CLUSTER, initial=initial))
 
 
-async def test_what_was_committed_is_there_after_a_restart(cluster: Cluster) -> None:
+async def test_committed_data_survives_restart(cluster: Cluster) -> None:
     log = await _single(cluster)
     outcome = await log.commit(change(log, put("a")))
     assert outcome == Committed(log.state.index)
@@ -48,16 +48,16 @@ async def test_what_was_committed_is_there_after_a_restart(cluster: Cluster) -> 
         await _single(cluster)
 
 
-async def test_a_log_that_has_ended_takes_nothing(cluster: Cluster) -> None:
-    """As while another one takes its place: who writes just then tries again."""
+async def test_closed_log_rejects_commits(cluster: Cluster) -> None:
+    """This happens while the Raft instance is being replaced, and the caller then retries."""
     log = await _single(cluster)
     cluster.stop(1)
     await trio.testing.wait_all_tasks_blocked()
-    with pytest.raises(NotProposed, match="this log has ended"):
+    with pytest.raises(NotProposed, match="the Raft node has stopped"):
         await log.commit(change(log, put("a")))
 
 
-async def test_conflicts_are_values_and_repeated_ids_get_their_first_answer(cluster: Cluster) -> None:
+async def test_conflict_is_returned_and_repeated_id_gets_first_result(cluster: Cluster) -> None:
     log = await _single(cluster)
     first = change(log, put("a"), expects=(Expect("t", "", "a", 0),))
     second = msgspec.structs.replace(first, id=str(uuid.uuid4()))
@@ -66,7 +66,7 @@ async def test_conflicts_are_values_and_repeated_ids_get_their_first_answer(clus
     assert await log.commit(first) == outcome
 
 
-async def test_who_repeats_an_id_that_is_on_its_way_waits_for_the_same(cluster: Cluster) -> None:
+async def test_concurrent_commits_of_one_id_share_result(cluster: Cluster) -> None:
     log = await _single(cluster)
     one, outcomes = change(log, put("a")), []
 
@@ -79,7 +79,7 @@ async def test_who_repeats_an_id_that_is_on_its_way_waits_for_the_same(cluster: 
     assert outcomes == [Committed(log.state.index)] * 3
 
 
-async def test_a_watch_gets_each_change_and_its_events_once(cluster: Cluster) -> None:
+async def test_watch_receives_each_change_with_events(cluster: Cluster) -> None:
     log = await _single(cluster)
     event = Event("made", "/1.0/things/a", {"by": "test"})
     async with log.watch() as changes:
@@ -89,7 +89,7 @@ async def test_a_watch_gets_each_change_and_its_events_once(cluster: Cluster) ->
     assert log.changes_since(outcome.index - 1) == (Change(outcome.index, (("t", "", "a"),), (event,)),)
 
 
-async def test_a_watch_that_is_not_read_says_so() -> None:
+async def test_overflowed_watch_yields_reset() -> None:
     watch = Watch(set(), frozenset())
     for index in range(1, 5000):
         watch.add(Change(index, (), ()), set())
@@ -98,13 +98,13 @@ async def test_a_watch_that_is_not_read_says_so() -> None:
     assert await anext(watch) == Change(first.index + 1, (), ())
 
 
-async def test_a_transaction_that_is_too_large_names_its_object(cluster: Cluster) -> None:
+async def test_oversized_transaction_error_names_record(cluster: Cluster) -> None:
     log = await _single(cluster)
-    with pytest.raises(TooLarge, match="t//big.*at most 524288"):
+    with pytest.raises(TooLarge, match="t//big.*limited to 524288"):
         await log.commit(change(log, put("small"), put("big", bytes(600_000))))
 
 
-async def test_a_client_that_goes_away_is_forgotten(cluster: Cluster) -> None:
+async def test_cancelled_commit_is_forgotten(cluster: Cluster) -> None:
     await cluster.found(3)
     log = cluster.follower
     with trio.move_on_after(0):
@@ -122,7 +122,7 @@ async def test_writes_and_reads_through_any_member(cluster: Cluster) -> None:
     assert len({log.state.digest() for log in cluster.logs.values()}) == 1
 
 
-async def test_without_a_majority_a_write_fails_at_once_and_names_who_is_missing(cluster: Cluster) -> None:
+async def test_write_without_quorum_fails_fast_and_names_missing_members(cluster: Cluster) -> None:
     await cluster.found(3)
     cluster.stop(2)
     cluster.stop(3)
@@ -139,9 +139,7 @@ async def test_without_a_majority_a_write_fails_at_once_and_names_who_is_missing
     assert stale.value.index == log.state.index
 
 
-async def test_the_outcome_is_unknown_when_nobody_answers_the_leader(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_outcome_is_unknown_when_leader_gets_no_acks(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     await cluster.found(3)
     leader = cluster.leader
     assert leader is not None
@@ -156,7 +154,7 @@ async def test_the_outcome_is_unknown_when_nobody_answers_the_leader(
     assert await follower.commit(one) == outcome
 
 
-async def test_another_member_leads_within_two_seconds(cluster: Cluster) -> None:
+async def test_failover_takes_under_two_seconds(cluster: Cluster) -> None:
     await cluster.found(3)
     leader = cluster.leader
     assert leader is not None
@@ -166,7 +164,7 @@ async def test_another_member_leads_within_two_seconds(cluster: Cluster) -> None
         assert isinstance(await log.commit(change(log, put("a"))), Committed)
 
 
-async def test_the_lead_is_handed_over(cluster: Cluster) -> None:
+async def test_leadership_transfer(cluster: Cluster) -> None:
     await cluster.found(3)
     leader = cluster.leader
     assert leader is not None
@@ -175,7 +173,7 @@ async def test_the_lead_is_handed_over(cluster: Cluster) -> None:
     await leader.commit(change(leader, put("a")))
 
 
-async def test_a_learner_joins_into_another_directory(cluster: Cluster) -> None:
+async def test_learner_joins_and_survives_directory_rename(cluster: Cluster) -> None:
     log = await _single(cluster)
     log._transport._dial = cluster.dial(1)
     for number in range(20):
@@ -196,16 +194,16 @@ async def test_a_learner_joins_into_another_directory(cluster: Cluster) -> None:
     again._close()
 
 
-async def test_a_change_of_members_that_is_not_safe_is_refused(cluster: Cluster) -> None:
+async def test_unsafe_membership_change_is_rejected(cluster: Cluster) -> None:
     await cluster.found(3)
     for log in (cluster.leader, cluster.follower):
         assert log is not None
-        with pytest.raises(MembershipRefused, match="one member"):
+        with pytest.raises(MembershipRefused, match="only one voter"):
             await log.commit(change(log, member_put(2, voter=False), member_put(3, voter=False)))
 
 
 @pytest.mark.slow
-async def test_whoever_leads_learns_it_and_nobody_else(cluster: Cluster) -> None:
+async def test_leading_returns_only_on_leader(cluster: Cluster) -> None:
     await cluster.found(3)
     first = cluster.leader
     assert first is not None
@@ -229,7 +227,7 @@ async def _until_leading(log: Log, scope: trio.CancelScope) -> None:
     scope.cancel()
 
 
-async def test_one_that_was_removed_while_it_was_away_is_told_when_it_dials(cluster: Cluster) -> None:
+async def test_member_removed_while_offline_is_notified_on_connect(cluster: Cluster) -> None:
     await cluster.found(1, spares=1)
     log = cluster.logs[1]
     cluster.stop(2)
@@ -246,7 +244,7 @@ async def test_one_that_was_removed_while_it_was_away_is_told_when_it_dials(clus
 
 
 @pytest.mark.slow
-async def test_reports_and_ages_reach_everybody(cluster: Cluster) -> None:
+async def test_reports_and_heartbeat_ages_reach_all_members(cluster: Cluster) -> None:
     await cluster.found(3)
     for number, log in cluster.logs.items():
         log.report(f"report of {number}".encode())
@@ -259,7 +257,7 @@ async def test_reports_and_ages_reach_everybody(cluster: Cluster) -> None:
     await within(4, lambda: max(log.liveness().values()) > 1)
 
 
-async def test_spares_keep_links_to_voters_only_and_see_each_other_by_the_leader(cluster: Cluster) -> None:
+async def test_learners_connect_only_to_voters(cluster: Cluster) -> None:
     await cluster.found(1, spares=3)
     for spare in (cluster.logs[number] for number in (2, 3, 4)):
         await within(5, lambda log=spare: log.status().connected == (1,))
@@ -268,7 +266,7 @@ async def test_spares_keep_links_to_voters_only_and_see_each_other_by_the_leader
 
 
 @pytest.mark.slow
-async def test_a_wrong_clock_is_seen_by_everybody(cluster: Cluster) -> None:
+async def test_clock_skew_is_visible_to_all_members(cluster: Cluster) -> None:
     await cluster.found(3)
     assert cluster.leader is not None
     own, wrong = cluster.leader.identity.member, cluster.follower.identity.member
@@ -283,17 +281,17 @@ async def test_a_wrong_clock_is_seen_by_everybody(cluster: Cluster) -> None:
         await within(10, lambda log=log: seen(log))
 
 
-async def test_what_needs_a_newer_program_is_refused_and_read_as_stale(
+async def test_outdated_member_rejects_writes_and_reads_stale(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster.found(1)
     log = cluster.logs[1]
     index = log.state.index
     monkeypatch.setattr("lxdnode.raft.proposals.LEVEL", LEVEL + 1)
-    with pytest.raises(OutcomeUnknown):  # the program is older than its own log: as after a downgrade
+    with pytest.raises(OutcomeUnknown):  # The daemon is older than its own log, as after a downgrade.
         await log.commit(change(log, level=LEVEL + 1), timeout=1)
     assert log.status().needs_level == LEVEL + 1
-    with pytest.raises(Outdated, match=f"level {LEVEL + 1}"):
+    with pytest.raises(Outdated, match=f"schema version {LEVEL + 1}"):
         await log.commit(change(log, put("a")))
     with pytest.raises(Stale):
         await log.barrier()
@@ -305,7 +303,7 @@ async def test_what_needs_a_newer_program_is_refused_and_read_as_stale(
     [Identity("other", 1, 2), Identity(CLUSTER, 2, 2), Identity(CLUSTER, 1, 3)],
     ids=["cluster", "epoch", "member"],
 )
-async def test_a_stranger_is_refused(cluster: Cluster, other: Identity) -> None:
+async def test_peer_with_wrong_identity_is_rejected(cluster: Cluster, other: Identity) -> None:
     log = await _single(cluster)
     stranger = Log.join(cluster.folder / "x", cluster=other.cluster, member=other.member, epoch=other.epoch)
     await cluster.add(stranger)
@@ -325,7 +323,7 @@ async def test_a_stranger_is_refused(cluster: Cluster, other: Identity) -> None:
     assert not log.status().connected
 
 
-async def test_who_watches_tables_is_woken_for_those_alone(cluster: Cluster) -> None:
+async def test_table_watch_receives_only_its_tables(cluster: Cluster) -> None:
     log = await _single(cluster)
     async with log.watch("other", "more") as changes:
         for table in ("t", "other", "t", "more"):
@@ -337,7 +335,7 @@ async def test_who_watches_tables_is_woken_for_those_alone(cluster: Cluster) -> 
         ]
 
 
-async def test_a_member_far_behind_gets_a_snapshot_and_watchers_are_told(cluster: Cluster) -> None:
+async def test_lagging_member_installs_snapshot_and_resets_watches(cluster: Cluster) -> None:
     await cluster.found(3)
     leader = cluster.leader
     assert leader is not None
@@ -359,7 +357,7 @@ async def test_a_member_far_behind_gets_a_snapshot_and_watchers_are_told(cluster
     assert log.state.digest() == leader.state.digest()
 
 
-async def test_a_lone_survivor_shows_all_that_it_knew_to_be_committed(cluster: Cluster) -> None:
+async def test_sole_survivor_applies_all_known_commits_after_restart(cluster: Cluster) -> None:
     await cluster.found(3)
     survivor = cluster.follower
     for number in range(5):
@@ -374,14 +372,14 @@ async def test_a_lone_survivor_shows_all_that_it_knew_to_be_committed(cluster: C
         await survivor.barrier()
 
 
-async def test_a_member_document_that_cannot_be_read_is_refused(cluster: Cluster) -> None:
+async def test_undecodable_member_record_is_rejected(cluster: Cluster) -> None:
     log = await _single(cluster)
     for bad in (Put("members", "", "2", b"no msgpack"), Put("members", "", "two", b"\x80")):
-        with pytest.raises(MembershipRefused, match="cannot be read"):
+        with pytest.raises(MembershipRefused, match="cannot decode a member record"):
             await log.commit(change(log, bad))
 
 
-async def test_a_removed_member_is_told_and_stops(cluster: Cluster) -> None:
+async def test_removed_member_is_notified_and_stops(cluster: Cluster) -> None:
     await cluster.found(3)
     leader = cluster.leader
     assert leader is not None

@@ -1,4 +1,4 @@
-"""Members: which vote comes next, what is refused, and joins, removals and hand-overs in a simulated cluster."""
+"""Membership: voter planning, unsafe changes, and simulated joins, removals and leadership transfers."""
 
 from collections.abc import Collection
 
@@ -18,7 +18,7 @@ from tests.harness.turnover import Turnover, commit_member, put_member
 
 
 def _state(**phases: str) -> State:
-    """`m1="member+"`: member 1 with a vote."""
+    """Return a state with the given member phases. `m1="member+"` makes member 1 a voter."""
     puts = [
         member_put(int(name[1:]), voter=phase.endswith("+"), phase=phase.removesuffix("+"))
         for name, phase in phases.items()
@@ -26,12 +26,12 @@ def _state(**phases: str) -> State:
     return apply(State(), 1, [transaction(State(), 1, writes=tuple(puts))]).state
 
 
-def test_the_configuration_follows_from_the_documents() -> None:
+def test_configuration_is_derived_from_member_records() -> None:
     state = _state(m1="member+", m2="member", m3="joining+", m4="leaving+", m5="removed+", m6="learner")
     assert configuration(state) == Members((1, 4), (2, 3, 6))
 
 
-def test_fields_of_the_node_are_passed_over() -> None:
+def test_extra_member_record_fields_are_ignored() -> None:
     record = {"number": 1, "name": "a", "phase": "member", "voter": True, "addresses": ["::1"], "mood": {"is": "good"}}
     put = Put("members", "", "1", msgspec.msgpack.encode(record))
     state = apply(State(), 1, [transaction(State(), 1, writes=(put,))]).state
@@ -42,42 +42,45 @@ def test_fields_of_the_node_are_passed_over() -> None:
     ("phases", "away", "step"),
     [
         ({"m1": "member+"}, (), None),
-        ({"m1": "member+", "m2": "member"}, (), None),  # two members: one votes
+        ({"m1": "member+", "m2": "member"}, (), None),  # Two members have one voter.
         ({"m1": "member+", "m2": "member", "m3": "joining"}, (), None),
         ({"m1": "member+", "m2": "member", "m3": "member"}, (), VoteChange(2, True)),
         ({"m1": "member+", "m2": "member+", "m3": "member"}, (), VoteChange(3, True)),
         ({"m1": "member+", "m2": "member", "m3": "member"}, (2, 3), None),
-        ({"m1": "member+", "m2": "member", "m3": "member"}, (3,), VoteChange(2, True)),  # any two of three shall do
-        ({"m1": "member+", "m2": "member+", "m3": "member"}, (3,), VoteChange(3, True)),  # no even number to stay at
+        # Any two of three should suffice.
+        ({"m1": "member+", "m2": "member", "m3": "member"}, (3,), VoteChange(2, True)),
+        # Do not stay at an even number.
+        ({"m1": "member+", "m2": "member+", "m3": "member"}, (3,), VoteChange(3, True)),
         ({"m1": "member+", "m2": "member+", "m3": "member", "m4": "leaving+"}, (3,), VoteChange(4, False)),
-        ({"m1": "member+", "m2": "member+", "m3": "member+"}, (3,), None),  # nobody to replace it
+        ({"m1": "member+", "m2": "member+", "m3": "member+"}, (3,), None),  # There is no replacement.
         ({"m1": "member+", "m2": "member+", "m3": "member+", "m4": "member"}, (), None),
         ({"m1": "member+", "m2": "member+", "m3": "member+", "m4": "member"}, (3,), VoteChange(4, True)),
         ({"m1": "member+", "m2": "member+", "m3": "member+", "m4": "member+"}, (3,), VoteChange(3, False)),
         ({"m1": "member+", "m2": "member+", "m3": "leaving+"}, (), VoteChange(3, False)),
-        ({"m1": "member+", "m2": "member+", "m3": "leaving+"}, (2,), VoteChange(2, False)),  # else one of two is away
+        # Otherwise one of two is offline.
+        ({"m1": "member+", "m2": "member+", "m3": "leaving+"}, (2,), VoteChange(2, False)),
         ({"m1": "member+", "m2": "member+", "m3": "removed"}, (), VoteChange(2, False)),
-        ({"m1": "member+", "m2": "member+", "m3": "learner"}, (3,), None),  # it fetches its store
+        ({"m1": "member+", "m2": "member+", "m3": "learner"}, (3,), None),  # Member 3 is resyncing.
         ({"m1": "member+", "m2": "member+", "m3": "learner", "m4": "member"}, (3,), VoteChange(4, True)),
         ({"m1": "leaving+", "m2": "member"}, (), VoteChange(2, True)),
         ({"m1": "leaving+", "m2": "member+"}, (), HandOver()),
         ({"m1": "leaving+"}, (), None),
     ],
 )
-def test_the_next_vote(phases: dict[str, str], away: Collection[int], step: VoteChange | HandOver | None) -> None:
+def test_next_voter_change(phases: dict[str, str], away: Collection[int], step: VoteChange | HandOver | None) -> None:
     state = _state(**phases)
     reachable = {number for number in membership.members_in(state) if number not in away}
     assert plan(state, 3, reachable, reachable, leader=1) == step
 
 
-def test_a_spare_that_is_far_behind_gets_no_vote() -> None:
+def test_lagging_spare_is_not_promoted() -> None:
     state = _state(m1="member+", m2="member", m3="member")
     assert plan(state, 3, {1, 2, 3}, {1}, leader=1) is None
     assert plan(state, 3, {1, 2, 3}, {1, 3}, leader=1) == VoteChange(3, True)
 
 
-def test_one_that_catches_up_slowly_costs_nobody_the_vote() -> None:
-    """It is like one that is away: with a single voter left, nobody could go on without that."""
+def test_slowly_catching_up_member_causes_no_demotion() -> None:
+    """It is treated like an offline member. Shrinking to one voter would create a single point of failure."""
     state = _state(m1="member+", m2="member+", m3="member")
     assert plan(state, 3, {1, 2, 3}, {1, 2}, leader=1) == VoteChange(3, True)
 
@@ -87,7 +90,7 @@ def _vote(lone: Lone, *puts: Put) -> list[object]:
     return lone.results
 
 
-def test_unsafe_changes_are_refused() -> None:
+def test_unsafe_changes_are_rejected() -> None:
     lone = Lone(voters=(1, 2, 3), learners=(4, 5))
     lone.lead()
     two = _vote(lone, member_put(4, voter=True), member_put(5, voter=True))
@@ -97,7 +100,7 @@ def test_unsafe_changes_are_refused() -> None:
     assert lone.driver.journal.members == Members((1, 2, 3), (4, 5))
 
 
-def test_a_late_refusal_of_a_former_leader_ends_no_change() -> None:
+def test_late_rejection_from_former_leader_is_ignored() -> None:
     lone = Lone()
     lone.append(2, lone.driver.journal.last, term=2)
     identity = lone.propose().transaction.id
@@ -108,7 +111,7 @@ def test_a_late_refusal_of_a_former_leader_ends_no_change() -> None:
     assert lone.results == [Refused("in time")]
 
 
-def test_a_configuration_counts_from_its_append_and_goes_with_its_entry() -> None:
+def test_configuration_applies_on_append_and_reverts_on_truncation() -> None:
     lone = Lone(voters=(1, 2, 3), learners=(4,))
     lone.lead()
     _vote(lone, member_put(4, voter=True))
@@ -120,7 +123,7 @@ def test_a_configuration_counts_from_its_append_and_goes_with_its_entry() -> Non
 
 
 def _plan_votes(world: World, max_voters: int = 3) -> None:
-    """What the leader's task does in the node."""
+    """Adjust the voters as the daemon's leader task does."""
     for _ in range(20):
         leader = world.leader()
         if leader is None:
@@ -159,7 +162,7 @@ def _grown(count: int, seed: int = 1) -> World:
     return world
 
 
-def test_a_cluster_grows_from_one_to_four() -> None:
+def test_cluster_grows_from_one_to_four_members() -> None:
     world = World(seed=1)
     world.found(1)
     world.run(0.1)
@@ -172,7 +175,7 @@ def test_a_cluster_grows_from_one_to_four() -> None:
     world.settle()
 
 
-def test_a_joiner_far_behind_gets_a_snapshot() -> None:
+def test_lagging_joiner_receives_snapshot() -> None:
     world = World(seed=2)
     world.found(1)
     world.run(0.1)
@@ -182,7 +185,7 @@ def test_a_joiner_far_behind_gets_a_snapshot() -> None:
     world.settle()
 
 
-def test_a_member_leaves_and_is_told() -> None:
+def test_leaving_member_is_notified_of_removal() -> None:
     world = _grown(4)
     commit_member(world, 3, phase="leaving", voter=True)
     _plan_votes(world)
@@ -195,7 +198,7 @@ def test_a_member_leaves_and_is_told() -> None:
     world.settle()
 
 
-def test_a_member_that_was_away_when_it_was_removed_is_told_when_it_comes_back() -> None:
+def test_member_removed_while_offline_is_notified_on_return() -> None:
     world = _grown(4)
     world.kill(3)
     commit_member(world, 3, phase="leaving", voter=True)
@@ -208,7 +211,7 @@ def test_a_member_that_was_away_when_it_was_removed_is_told_when_it_comes_back()
     assert world.members[1].running.core.term == term
 
 
-def test_the_leader_leaves() -> None:
+def test_leader_can_leave() -> None:
     world = _grown(3)
     leader = world.leader()
     assert leader is not None
@@ -222,7 +225,7 @@ def test_the_leader_leaves() -> None:
     assert len(heir.running.journal.members.voters) == 3
 
 
-def test_handing_over_takes_no_election_timeout() -> None:
+def test_leadership_transfer_needs_no_election_timeout() -> None:
     world = _grown(3)
     leader = world.leader()
     assert leader is not None
@@ -231,7 +234,7 @@ def test_handing_over_takes_no_election_timeout() -> None:
     assert world.run(0.2, lambda: world.leader() not in (None, leader))
 
 
-def test_a_voter_that_stays_away_is_replaced() -> None:
+def test_offline_voter_is_replaced() -> None:
     world = _grown(4)
     world.kill(2)
     world.run(1.0)
@@ -259,7 +262,8 @@ def test_joins_and_removals_under_faults(seed: int) -> None:
             elif number == leader.number and not voter:
                 leader.running.election.hand_over(world.now, leader.running.connected)
             else:
-                put_member(leader, number, phase, voter)  # by its revision: a late one would take the removal back
+                # Conditional on the revision: a late write would undo the removal.
+                put_member(leader, number, phase, voter)
         world.after(0.3, change)
 
     world.after(1.0, change)
@@ -269,8 +273,8 @@ def test_joins_and_removals_under_faults(seed: int) -> None:
     world.settle()
 
 
-def test_a_member_leaves_while_another_is_away() -> None:
-    """Had the one that leaves lost its vote first, the other two would be the voters, of which one is away."""
+def test_member_leaves_while_another_is_offline() -> None:
+    """Demoting the leaving member first would leave two voters, one of them offline."""
     world = World(seed=3)
     leader = world.lead(3)
     Turnover(world)
@@ -282,7 +286,7 @@ def test_a_member_leaves_while_another_is_away() -> None:
     world.commit(leader.number, raise_counter(leader.running.state, leader.number, "after"))
 
 
-def test_changes_do_not_pile_up_while_all_disks_are_full() -> None:
+def test_proposal_queue_is_bounded_while_all_disks_are_full() -> None:
     world = World(seed=3)
     leader = world.lead(3)
     asking = next(member for member in world.members.values() if member is not leader)
@@ -299,8 +303,8 @@ def test_changes_do_not_pile_up_while_all_disks_are_full() -> None:
     assert max(len(member.running.proposals._queue) for member in world.members.values()) < 200
 
 
-def test_a_spare_with_a_full_disk_gets_no_vote() -> None:
-    """A voter is away, and the other two can go on. With that spare as a fourth voter they could not."""
+def test_spare_with_full_disk_is_not_promoted() -> None:
+    """With one of three voters offline there is still a quorum, which a full fourth voter would break."""
     world = World(seed=2)
     world.slow_disk = 0.0
     world.found(4, voters=3)
@@ -319,8 +323,8 @@ def test_a_spare_with_a_full_disk_gets_no_vote() -> None:
     world.settle()
 
 
-def test_a_voter_with_a_full_disk_is_replaced() -> None:
-    """Else the next one that goes away takes the majority with it, though there is a spare."""
+def test_voter_with_full_disk_is_replaced() -> None:
+    """Otherwise the next failure would lose quorum although a spare exists."""
     world = World(seed=2)
     world.slow_disk = 0.0
     world.found(4, voters=3)
@@ -338,8 +342,8 @@ def test_a_voter_with_a_full_disk_is_replaced() -> None:
     world.settle()
 
 
-def test_a_new_leader_knows_at_once_which_spares_keep_up() -> None:
-    """Without spares it would take votes away."""
+def test_new_leader_learns_quickly_which_spares_keep_up() -> None:
+    """A leader that saw no usable spares would demote voters."""
     lone = Lone(learners=(4,))
     lone.elect()
     assert not lone.driver.core.keeps_up(4)
@@ -347,8 +351,8 @@ def test_a_new_leader_knows_at_once_which_spares_keep_up() -> None:
     assert lone.driver.core.keeps_up(4)
 
 
-def test_a_voter_that_was_away_elects_one_that_has_joined_meanwhile() -> None:
-    """Of four voters the leader falls, and the new one alone has its last entry: nobody else can be elected."""
+def test_returning_voter_elects_member_that_joined_meanwhile() -> None:
+    """The leader of four voters fails, and only the new member has its last entry, so no other can be elected."""
     world = World(seed=1)
     leader = world.lead(3)
     other, away = sorted(world.members.keys() - {leader.number})

@@ -1,4 +1,4 @@
-"""What other members tell of the past takes no room that the present needs, and who reads it disturbs nobody."""
+"""History backfill must not exhaust disk space, and reads must be safe during pruning."""
 
 import errno
 import random
@@ -18,13 +18,13 @@ from tests.harness.changes import member_put, transaction
 from tests.harness.disks import MemoryDisk
 
 
-async def test_no_gap_is_filled_on_a_disk_that_is_nearly_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backfill_is_rejected_on_nearly_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = transaction(State(), 1, writes=(member_put(1, voter=True),))
     log, told = Log.create(tmp_path, cluster="c", initial=first), [Chunk(0, 1, 0.0)]
     async with trio.open_nursery() as nursery:
         await nursery.start(log.run)
         monkeypatch.setattr(Directory, "free", 8 << 20)
-        with pytest.raises(OSError, match="room"):
+        with pytest.raises(OSError, match="not enough free disk space"):
             await log.past.insert(told)
         assert told[0] not in await log.past.page(0)
         monkeypatch.setattr(Directory, "free", 1 << 30)
@@ -33,7 +33,7 @@ async def test_no_gap_is_filled_on_a_disk_that_is_nearly_full(tmp_path: Path, mo
         nursery.cancel_scope.cancel()
 
 
-def test_a_part_that_does_not_fit_gives_its_room_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_backfill_removes_partial_file(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryDisk(random.Random(1))
     append = disk.append
 
@@ -47,8 +47,8 @@ def test_a_part_that_does_not_fit_gives_its_room_back(monkeypatch: pytest.Monkey
     assert not disk.names()
 
 
-def test_a_history_that_is_read_while_it_is_pruned_is_all_there(tmp_path: Path) -> None:
-    """Threads that listed the directory at once got no files, or each twice: then there seemed to be too many bytes."""
+def test_history_is_complete_when_read_during_pruning(tmp_path: Path) -> None:
+    """Regression: concurrent directory listings missed or duplicated files, which inflated the computed size."""
     chunks = [Chunk(after, after + 1, 1.0) for after in range(1, 9)]
     with closing(Directory(tmp_path)) as disk, ThreadPoolExecutor() as threads:
         files = Files(disk, segment_limit=1, total_limit=500)
@@ -63,7 +63,7 @@ def test_a_history_that_is_read_while_it_is_pruned_is_all_there(tmp_path: Path) 
         assert (len(disk.names()), sum(reader.result() for reader in readers)) == (len(chunks), 0)
 
 
-def test_segments_that_are_full_are_not_held_open(tmp_path: Path) -> None:
+def test_full_segments_are_closed(tmp_path: Path) -> None:
     with closing(Directory(tmp_path)) as disk:
         Files(disk, segment_limit=1).write(deque(Chunk(after, after + 1, 1.0) for after in range(1, 9)), sync=False)
         assert sum(one.resolve().parent == tmp_path for one in Path("/proc/self/fd").iterdir()) <= 1

@@ -1,4 +1,4 @@
-"""The store apart from its cluster: read while in use, backed up, and carried over into a new epoch."""
+"""Reading a Raft store directly, backing it up and recovering it into a new epoch."""
 
 import errno
 from dataclasses import replace
@@ -20,12 +20,12 @@ from tests.harness.logs import Cluster, within
 
 
 def put(state: State, name: str, value: bytes, *expects: Expect) -> Transaction:
-    """One document written."""
+    """Return a transaction that writes one record."""
     return transaction(state, 1, writes=(Put("things", "", name, value),), expects=expects)
 
 
 async def filled(directory: Path, nursery: trio.Nursery, count: int) -> Log:
-    """A cluster of one with `count` documents."""
+    """Start a single-member cluster with `count` records."""
     log = Log.create(directory, cluster="c", initial=transaction(State(), 1, writes=(member_put(1, voter=True),)))
     await nursery.start(log.run)
     for number in range(count):
@@ -33,7 +33,7 @@ async def filled(directory: Path, nursery: trio.Nursery, count: int) -> Log:
     return log
 
 
-async def test_a_store_is_read_while_it_is_in_use(tmp_path: Path) -> None:
+async def test_store_can_be_read_while_in_use(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         log = await filled(tmp_path / "raft", nursery, 20)
         contents = recovery.read(tmp_path / "raft")
@@ -42,7 +42,7 @@ async def test_a_store_is_read_while_it_is_in_use(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_backup_is_whole_or_refused(tmp_path: Path) -> None:
+async def test_truncated_or_corrupt_backup_is_rejected(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         log = await filled(tmp_path / "raft", nursery, 5)
         data = b"".join(log.back_up())
@@ -55,7 +55,7 @@ async def test_a_backup_is_whole_or_refused(tmp_path: Path) -> None:
         recovery.read_backup(data[:40] + b"\xff" + data[41:])
 
 
-async def test_a_new_epoch_keeps_everything_and_is_writable_by_its_one_voter(tmp_path: Path) -> None:
+async def test_new_epoch_keeps_data_and_accepts_writes(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         await filled(tmp_path / "raft", nursery, 8)
         nursery.cancel_scope.cancel()
@@ -70,14 +70,14 @@ async def test_a_new_epoch_keeps_everything_and_is_writable_by_its_one_voter(tmp
         assert await log.past.gaps() == []
         told = [one.change() for chunk in await log.past.page(1) for one in chunk.entries]
         assert told[-1].keys == (("things", "", "renewed"),)
-        assert [change.index for change in told] == [2, *range(4, contents.state.index + 2)]  # 3 is the election
+        assert [change.index for change in told] == [2, *range(4, contents.state.index + 2)]  # 3 is the election.
         await log.commit(put(log.state, "later", b"1"))
         assert log.position() > contents.position
         nursery.cancel_scope.cancel()
 
 
-async def test_a_new_epoch_has_no_history_of_entries_that_its_journal_lacked(tmp_path: Path) -> None:
-    """A follower applies what others have committed, and may write its history before its journal."""
+async def test_new_epoch_drops_history_beyond_log(tmp_path: Path) -> None:
+    """A follower applies entries committed by others, and may write its history before its log."""
     async with trio.open_nursery() as nursery:
         log = await filled(tmp_path / "raft", nursery, 2)
         behind = recovery.read(tmp_path / "raft")
@@ -93,7 +93,7 @@ async def test_a_new_epoch_has_no_history_of_entries_that_its_journal_lacked(tmp
 
 
 async def _is_renewed(tmp_path: Path, nursery: trio.Nursery) -> Log:
-    """The store in `raft` begins a new epoch, which has its documents and takes a change."""
+    """Recover the store into a new epoch and assert that it has its records and accepts a write."""
     contents = recovery.read(tmp_path / "raft")
     recovery.renew(tmp_path / "new", contents, 2, put(contents.state, "renewed", b"yes"))
     log = Log.open(tmp_path / "new")
@@ -104,18 +104,18 @@ async def _is_renewed(tmp_path: Path, nursery: trio.Nursery) -> Log:
 
 
 @pytest.mark.parametrize("after", [0, 99])
-async def test_a_bad_sector_in_the_history_stops_no_recovery(tmp_path: Path, nursery: trio.Nursery, after: int) -> None:
+async def test_unreadable_history_does_not_stop_recovery(tmp_path: Path, nursery: trio.Nursery, after: int) -> None:
     async with trio.open_nursery() as before:
         await filled(tmp_path / "raft", before, 2)
         before.cancel_scope.cancel()
-    (tmp_path / "raft" / f"history-{after:016d}-0").symlink_to("/proc/self/mem")  # its first byte gives EIO
+    (tmp_path / "raft" / f"history-{after:016d}-0").symlink_to("/proc/self/mem")  # Reading its first byte gives EIO.
     log = await _is_renewed(tmp_path, nursery)
     told = await log.past.read(lambda disk: [chunk for page in archive.forwards(disk, 0) for chunk in page])
     assert [one.index for chunk in told for one in chunk.entries] == [2, 4, 5, 6, 8]
 
 
 async def _leave_history(tmp_path: Path, changes: int) -> None:
-    """A store at rest, with so many changes of 100 kB."""
+    """Leave a stopped store with `changes` changes of 100 kB each."""
     async with trio.open_nursery() as nursery:
         log = await filled(tmp_path / "raft", nursery, 2)
         for number in range(changes):
@@ -123,7 +123,7 @@ async def _leave_history(tmp_path: Path, changes: int) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_recovery_needs_no_room_for_a_copy_of_the_history(
+async def test_recovery_succeeds_without_space_for_full_history(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await _leave_history(tmp_path, 100)
@@ -139,7 +139,7 @@ async def test_a_recovery_needs_no_room_for_a_copy_of_the_history(
     assert [after for after, _until in await log.past.gaps()] == [archive.BEGINNING], "the oldest part is left out"
 
 
-async def test_the_copy_of_the_history_leaves_the_new_epoch_room_for_changes(
+async def test_history_copy_leaves_space_for_new_writes(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await _leave_history(tmp_path, 10)
@@ -147,19 +147,19 @@ async def test_the_copy_of_the_history_leaves_the_new_epoch_room_for_changes(
     await _is_renewed(tmp_path, nursery)
 
 
-async def test_a_change_that_does_not_fit_the_state_begins_no_epoch(tmp_path: Path) -> None:
+async def test_conflicting_transaction_starts_no_epoch(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         await filled(tmp_path / "raft", nursery, 2)
         nursery.cancel_scope.cancel()
     contents = recovery.read(tmp_path / "raft")
     stale = put(contents.state, "d0", b"new", Expect("things", "", "d0", 0))
-    with pytest.raises(ValueError, match="the change of epoch is refused"):
+    with pytest.raises(ValueError, match="cannot start the new epoch"):
         recovery.renew(tmp_path / "new", contents, 2, stale)
     assert not (tmp_path / "new").exists()
 
 
 async def _recover_cut_off(cluster: Cluster, number: int) -> None:
-    """Begins a new epoch at a member that the others cannot reach, and lets them reach it again."""
+    """Recover a partitioned member into a new epoch, then heal the partition."""
     cluster.cut(number)
     cluster.stop(number)
     await trio.sleep(0.1)
@@ -173,8 +173,8 @@ async def _no_route(_member: int) -> trio.abc.Stream:
     raise OSError("no route")
 
 
-async def test_who_is_of_an_older_epoch_acknowledges_nothing(tmp_path: Path, nursery: trio.Nursery) -> None:
-    """The leader cannot reach the recovered member; with its follower it would go on in the old epoch."""
+async def test_member_of_older_epoch_acknowledges_nothing(tmp_path: Path, nursery: trio.Nursery) -> None:
+    """The leader cannot reach the recovered member, and would otherwise continue the old epoch with its follower."""
     cluster = Cluster(tmp_path, nursery)
     await cluster.found(3)
     leader, follower = cluster.leader, cluster.follower
@@ -188,10 +188,8 @@ async def test_who_is_of_an_older_epoch_acknowledges_nothing(tmp_path: Path, nur
         await follower.commit(put(follower.state, "ghost", b""))
 
 
-async def test_a_recovery_by_mistake_is_undone_when_the_others_start_again(
-    tmp_path: Path, nursery: trio.Nursery
-) -> None:
-    """The recovered member was only cut off, and is shut down."""
+async def test_mistaken_recovery_is_undone_by_restarting_other_members(tmp_path: Path, nursery: trio.Nursery) -> None:
+    """The recovered member was only partitioned, and is now shut down."""
     cluster = Cluster(tmp_path, nursery)
     await cluster.found(3)
     await _recover_cut_off(cluster, 3)
@@ -206,16 +204,16 @@ async def test_a_recovery_by_mistake_is_undone_when_the_others_start_again(
     assert isinstance(await log.commit(put(log.state, "after", b"")), Committed)
 
 
-@pytest.mark.parametrize("words", ["there is no snapshot", "the journal is not"])
-async def test_a_store_without_its_own_snapshot_is_damaged(tmp_path: Path, nursery: trio.Nursery, words: str) -> None:
-    """Else it passes `lxd-node store verify`, though no daemon starts on it."""
+@pytest.mark.parametrize("words", ["there is no snapshot", "does not match the Raft log"])
+async def test_missing_or_foreign_snapshot_is_corruption(tmp_path: Path, nursery: trio.Nursery, words: str) -> None:
+    """Otherwise `lxd-node store verify` would pass on a store that no daemon can start from."""
     await filled(tmp_path / "raft", nursery, 3)
     contents = recovery.read(tmp_path / "raft")
     for epoch in (2, 3):
         recovery.renew(tmp_path / str(epoch), contents, epoch, put(contents.state, "renewed", b"yes"))
     own, foreign = (tmp_path / epoch / name_of(contents.state.index + 1) for epoch in "23")
     own.unlink()
-    if words == "the journal is not":
+    if words == "does not match the Raft log":
         foreign.rename(own)
     with pytest.raises(Damaged, match=words):
         recovery.read(own.parent)

@@ -1,4 +1,4 @@
-"""A log in the place of a lost one, over streams in memory: it finds whoever leads, whatever its past says."""
+"""A log that replaces a lost one finds the current leader, whatever its replayed configurations say."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from tests.harness.logs import Cluster, change, put
 
 
 class Short(trio.abc.ReceiveStream):
-    """What comes out of a stream, until it breaks after so many bytes."""
+    """A receive stream that breaks after `size` bytes."""
 
     def __init__(self, stream: trio.abc.Stream, size: int) -> None:
         self._stream, self._left = stream, size
@@ -30,7 +30,7 @@ class Short(trio.abc.ReceiveStream):
 
 
 def _breaking_once(dial: Dial, size: int) -> Dial:
-    """Dials, but the first stream to each member breaks after so many bytes."""
+    """Wrap `dial` so that the first stream to each member breaks after `size` bytes."""
     dialled: set[int] = set()
 
     async def breaking(member: int) -> trio.abc.Stream:
@@ -43,10 +43,10 @@ def _breaking_once(dial: Dial, size: int) -> Dial:
     return breaking
 
 
-async def test_it_goes_on_with_a_leader_that_did_not_vote_once(tmp_path: Path, nursery: trio.Nursery) -> None:
-    """The link to the leader breaks while the log is at the time when member 1 alone had a vote."""
+async def test_rejoin_reconnects_to_leader_that_was_once_a_learner(tmp_path: Path, nursery: trio.Nursery) -> None:
+    """The connection breaks while the replayed configuration has member 1 as the only voter."""
     cluster = Cluster(tmp_path, nursery)
-    cluster.deaf.add(3)  # it accepts nothing before it has its store
+    cluster.deaf.add(3)  # It accepts no connections until it has its store.
     await cluster.found(1, spares=1)
     first, leader = cluster.logs[1], cluster.logs[2]
     await first.commit(change(first, member_put(3, voter=False, phase="learner")))

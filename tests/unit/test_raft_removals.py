@@ -1,4 +1,4 @@
-"""Members that were removed: when they are told, and that nobody believes them, also who was away meanwhile."""
+"""Removed members are notified and ignored, even by members that were offline during the removal."""
 
 from collections.abc import Collection
 
@@ -14,11 +14,11 @@ from tests.harness.simulation import Broken, World
 from tests.harness.turnover import commit_member
 
 Word = tuple[list[int], dict[str, int]]
-"""Of a member: who was removed, and the keys of the others."""
+"""A member's greeting: the removed members, and member numbers by key."""
 
 
 def _a_removal_that_is_taken_back(off: Collection[str] = ()) -> None:
-    """The leader appends it, and falls before anybody else has it."""
+    """The leader appends a removal and is partitioned before any other voter has it."""
     world = World(seed=1, off=off)
     world.found(4, voters=3)
     assert world.run(5, lambda: (found := world.leader()) is not None and found.running.core.established)
@@ -36,14 +36,14 @@ def _a_removal_that_is_taken_back(off: Collection[str] = ()) -> None:
     world.settle()
 
 
-def test_a_member_is_told_of_its_removal_when_that_is_committed() -> None:
+def test_member_is_notified_of_removal_only_after_commit() -> None:
     _a_removal_that_is_taken_back()
     with pytest.raises(AssertionError, match="is one still"):
         _a_removal_that_is_taken_back(off=("removals_are_committed",))
 
 
-def test_nothing_of_what_a_removed_member_says_is_heard() -> None:
-    """Its streams may be open yet, and it may want to keep a key for itself."""
+def test_messages_from_removed_member_are_ignored() -> None:
+    """Its connections may still be open, and it could try to add a trusted certificate."""
     lone = Lone((1, 2, 3), learners=(4,))
     lone.lead()
     key = encode(transaction(lone.driver.state, 4, writes=(Put("certificates", "", "thief", b"x"),)))
@@ -63,8 +63,8 @@ def test_nothing_of_what_a_removed_member_says_is_heard() -> None:
     assert len(lone.sent("removed", to=4)) == told + 1
 
 
-def test_what_a_member_proposes_while_it_is_being_removed_is_not_appended() -> None:
-    """That waits behind its removal, and could take it back."""
+def test_proposal_from_member_being_removed_is_dropped() -> None:
+    """The proposal would follow the removal and could undo it."""
     lone = Lone((1, 2, 3), learners=(4,))
     lone.lead()
     back = encode(transaction(lone.driver.state, 4, writes=(member_put(4, voter=False),)))
@@ -76,7 +76,7 @@ def test_what_a_member_proposes_while_it_is_being_removed_is_not_appended() -> N
 
 
 def _meet_a_removed_member(voters: int, off: Collection[str] = ()) -> tuple[World, int, int]:
-    """One of five was away while another was removed, which is the first that it meets. Gives the numbers of both."""
+    """Restart a member that missed a removal, connected first to the removed member. Return both numbers too."""
     world = World(seed=1, off=off)
     world.slow_disk = 0.0
     world.found(5, voters)
@@ -96,7 +96,7 @@ def _meet_a_removed_member(voters: int, off: Collection[str] = ()) -> tuple[Worl
 
 
 def _come_back_to_a_removed_member(voters: int, off: Collection[str] = ()) -> None:
-    """The removed one tells of a new entry."""
+    """The removed member sends forged entries to the member that missed its removal."""
     world, away, gone = _meet_a_removed_member(voters, off)
     driver, leader = world.members[away].running, world.leader()
     assert leader is not None
@@ -116,15 +116,15 @@ def _come_back_to_a_removed_member(voters: int, off: Collection[str] = ()) -> No
 
 
 @pytest.mark.parametrize("voters", [3, 5])
-def test_who_was_away_does_not_believe_a_member_that_was_removed_meanwhile(voters: int) -> None:
+def test_returning_member_ignores_member_removed_meanwhile(voters: int) -> None:
     _come_back_to_a_removed_member(voters)
     with pytest.raises(Broken, match="applies another entry"):
         _come_back_to_a_removed_member(voters, off=("starts_hear_the_others",))
 
 
 @pytest.mark.parametrize("kind", ["stale", "request_vote", "response_vote", "next_node_idx"])
-def test_who_was_away_takes_no_term_from_a_removed_member(kind: str) -> None:
-    """It would pass the term on to all others, and no journal can hold the one after it."""
+def test_returning_member_ignores_term_from_removed_member(kind: str) -> None:
+    """It would spread the maximum term to all members, and the log cannot store a higher one."""
     world, away, gone = _meet_a_removed_member(3)
     forged = {"type": kind, "term": 2**64 - 1, "last_log_term": 0, "last_log_index": 0}
     world.members[away].running.inbox.append((gone, forged))
@@ -134,8 +134,8 @@ def test_who_was_away_takes_no_term_from_a_removed_member(kind: str) -> None:
 
 
 @pytest.mark.parametrize("seconds", [0.6, 4.0])
-def test_the_time_in_which_a_member_could_hear_nobody_does_not_count(seconds: float) -> None:
-    """It reads a large store, or the rest of its daemon starts. Then the removed one is the first to speak."""
+def test_startup_grace_excludes_time_before_first_step(seconds: float) -> None:
+    """Startup can be slow, for example with a large store, and the removed member may then be heard first."""
     world, away, gone = _meet_a_removed_member(3)
     driver = world.members[away].running
     journal, key = driver.journal, transaction(driver.state, gone, writes=(Put("certificates", "", "thief", b"x"),))
@@ -146,7 +146,7 @@ def test_the_time_in_which_a_member_could_hear_nobody_does_not_count(seconds: fl
     assert driver.state.get("certificates", "", "thief") is None
 
 
-def test_nobody_is_believed_whom_another_calls_removed() -> None:
+def test_member_reported_removed_is_ignored() -> None:
     lone = Lone()
     lone.hear(2, "gone", members=[3])
     last, term = lone.driver.journal.last, lone.driver.core.term
@@ -154,13 +154,13 @@ def test_nobody_is_believed_whom_another_calls_removed() -> None:
     written = [entry(last + 1, term + 1, change)]
     lone.append(3, last, written, term=term + 1, commit_index=last + 1)
     assert (lone.driver.journal.last, lone.driver.core.term) == (last, term)
-    lone.hear(3, "gone", members=[2])  # one of the two lies
+    lone.hear(3, "gone", members=[2])  # One of the two is lying.
     for member in (2, 3):
         lone.append(member, last, written, term=term + 1, commit_index=last + 1)
     assert lone.driver.journal.last == last
 
 
-def test_who_was_removed_accuses_nobody() -> None:
+def test_accusation_by_removed_member_is_discarded() -> None:
     lone = Lone((1, 2, 3), learners=(4,))
     lone.hear(4, "gone", members=[2])
     last, term = lone.driver.journal.last, lone.driver.core.term
@@ -172,7 +172,7 @@ def test_who_was_removed_accuses_nobody() -> None:
 
 
 def _knows_of_a_removal(behind: int = 0) -> Lone:
-    """Member 4 was removed, behind so many other entries."""
+    """Return a member whose log has the removal of member 4 after `behind` other entries."""
     lone = Lone((1, 2, 3), learners=(4,))
     last = lone.driver.journal.last
     index = last + behind + 1
@@ -191,7 +191,7 @@ def _first_word(lone: Lone) -> list[tuple[int, ...]]:
     return [message["members"] for message in lone.sent("gone", to=3)]
 
 
-def test_who_has_just_started_knows_of_a_removal_at_the_end_of_a_long_journal() -> None:
+def test_greeting_after_restart_includes_removal_at_end_of_long_log() -> None:
     lone = _knows_of_a_removal(behind=3000)
     lone.start()
     assert _first_word(lone) == [(4,)]
@@ -208,17 +208,17 @@ def test_who_has_just_started_knows_of_a_removal_at_the_end_of_a_long_journal() 
     ],
     ids=["one-was-away-too", "joined-again", "by-a-removed-one", "each-accuses-the-other", "removed-again"],
 )
-def test_whose_word_on_a_key_counts(second: Word, third: Word, wanted: int) -> None:
+def test_key_is_vouched_only_by_credible_members(second: Word, third: Word, wanted: int) -> None:
     lone = Lone()
     for member, (gone, keys) in {2: second, 3: third, 9: ([], {"key": 10})}.items():
         lone.hear(member, "gone", members=gone, keys=keys)
     assert lone.driver.removals.vouched("key") == wanted
 
 
-def test_nobody_names_a_key_before_the_others_have_had_time_to_call_it_removed() -> None:
-    """It would write under a number that it has made up."""
+def test_vouching_is_ignored_during_startup_grace() -> None:
+    """Otherwise a removed member could write under an invented member number."""
     lone = Lone()
-    lone.driver.removals._listened = 0  # it has just started
+    lone.driver.removals._listened = 0  # As after a restart.
     lone.hear(2, "gone", members=[3], keys={"key": 99})
     assert lone.driver.removals.vouched("key") == 0
     lone.wait(ALONE)
@@ -226,7 +226,7 @@ def test_nobody_names_a_key_before_the_others_have_had_time_to_call_it_removed()
     assert lone.driver.removals.vouched("key") == 99
 
 
-def test_the_keys_are_told_again_when_somebody_joins() -> None:
+def test_member_keys_are_resent_after_join() -> None:
     lone = Lone()
     lone.lead()
     joiner = Put(membership.TABLE, "", "4", msgspec.msgpack.encode({"phase": "joining", "fingerprint": "new"}))
@@ -235,14 +235,14 @@ def test_the_keys_are_told_again_when_somebody_joins() -> None:
     assert lone.sent("gone", to=2)[-1]["keys"]["new"] == 4
 
 
-def test_who_has_no_vote_and_reaches_no_majority_dials_the_others() -> None:
+def test_learner_without_quorum_dials_other_learners() -> None:
     members = Members((1, 2, 3), (4, 5))
     assert 5 not in membership.neighbours(members, 4, frozenset(), missing=())
     assert 5 in membership.neighbours(members, 4, frozenset(), missing=(1, 2))
 
 
-def test_the_first_word_is_said_while_a_full_disk_does_not_take_the_term() -> None:
-    """Nobody else may be left to name the key of a candidate to one that was away, and nobody asks for it again."""
+def test_greeting_is_sent_while_term_cannot_be_persisted() -> None:
+    """It is sent only once, and no other member may be able to vouch for a candidate's key to a returning member."""
     lone = _knows_of_a_removal()
     lone.disk.full = True
     lone.hear(2, "stale", term=3)

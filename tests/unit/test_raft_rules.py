@@ -1,6 +1,7 @@
-"""The rules of the Raft paper, one schedule each: it holds with the rule and breaks without it.
+"""Raft safety rules, each with a schedule that passes with the rule enabled and fails without it.
 
-The faults of pysyncobj that the rules mend are numbered as in the measurements that came before (A.1, 1 to 20)."""
+Many of the rules correct defects in pysyncobj.
+"""
 
 from collections.abc import Callable, Collection
 from typing import Any
@@ -31,18 +32,18 @@ def needs(rule: str) -> Callable[[Schedule], Schedule]:
 
 
 def _follow(lone: Lone, leader: int, term: int, last: int, commit: int = 0) -> None:
-    """`leader` of `term` fills the log up to `last` with entries of its term."""
+    """Have `leader` fill the log up to index `last` with entries of `term`."""
     start = lone.driver.journal.last
     entries = [entry(index, term) for index in range(start + 1, last + 1)]
     lone.append(leader, start, entries, term=term, commit_index=commit)
     assert lone.driver.journal.last == last
 
 
-# Terms (paper 5.1).
+# Terms (Raft paper 5.1)
 
 
 @needs("old_terms_are_answered")
-def a_deposed_leader_is_told_of_the_newer_term(off: Collection[str]) -> None:  # fault 10
+def a_deposed_leader_is_told_of_the_newer_term(off: Collection[str]) -> None:
     lone = Lone(off=off)
     _follow(lone, 2, 5, 4)
     lone.append(3, 4, [entry(5, 3)], term=3)
@@ -51,7 +52,7 @@ def a_deposed_leader_is_told_of_the_newer_term(off: Collection[str]) -> None:  #
 
 
 @needs("old_terms_are_answered")
-def answers_to_an_older_leadership_count_for_nothing(off: Collection[str]) -> None:  # fault 2
+def answers_to_an_older_leadership_count_for_nothing(off: Collection[str]) -> None:
     lone = Lone(off=off)
     lone.elect()
     lone.acknowledge(2, lone.driver.journal.last, term=lone.driver.core.term - 1)
@@ -66,11 +67,11 @@ def a_leader_steps_down_when_it_hears_of_a_newer_term(off: Collection[str]) -> N
     assert not lone.driver.core.is_leader
 
 
-# Appends (paper 5.3, 7).
+# AppendEntries (Raft paper 5.3, 7)
 
 
 @needs("matching_entries_stay")
-def an_append_that_is_sent_again_cuts_nothing(off: Collection[str]) -> None:  # fault 1
+def an_append_that_is_sent_again_cuts_nothing(off: Collection[str]) -> None:
     lone = Lone(off=off)
     _follow(lone, 2, 3, 10)
     assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 11
@@ -89,7 +90,7 @@ def entries_that_contradict_the_leader_are_cut(off: Collection[str]) -> None:
 
 
 @needs("answer_what_was_compared")
-def an_uncompared_tail_is_not_acknowledged(off: Collection[str]) -> None:  # trap 5
+def an_uncompared_tail_is_not_acknowledged(off: Collection[str]) -> None:
     lone = Lone(off=off)
     _follow(lone, 2, 3, 10)
     lone.append(3, 4, [], term=4, commit_index=10)
@@ -98,7 +99,7 @@ def an_uncompared_tail_is_not_acknowledged(off: Collection[str]) -> None:  # tra
 
 
 @needs("commit_what_was_compared")
-def an_append_that_compares_nothing_commits_nothing(off: Collection[str]) -> None:  # fault 4
+def an_append_that_compares_nothing_commits_nothing(off: Collection[str]) -> None:
     lone = Lone(off=off)
     _follow(lone, 2, 3, 10, commit=5)
     lone.hear(3, "append_entries", term=4, commit_index=10)
@@ -106,7 +107,7 @@ def an_append_that_compares_nothing_commits_nothing(off: Collection[str]) -> Non
 
 
 @needs("acks_are_durable")
-def entries_are_acknowledged_when_they_are_durable(off: Collection[str]) -> None:  # fault 9
+def entries_are_acknowledged_when_they_are_durable(off: Collection[str]) -> None:
     lone = Lone(off=off)
     _follow(lone, 2, 3, 4)
     lone.worker.held = True
@@ -117,7 +118,7 @@ def entries_are_acknowledged_when_they_are_durable(off: Collection[str]) -> None
     assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 6
 
 
-# Votes (paper 5.2, 5.4; dissertation 4.2.3, 9.6).
+# Votes (Raft paper 5.2, 5.4; dissertation 4.2.3, 9.6)
 
 
 def _ask_for_vote(lone: Lone, member: int, **fields: object) -> None:
@@ -126,7 +127,7 @@ def _ask_for_vote(lone: Lone, member: int, **fields: object) -> None:
 
 
 @needs("votes_are_durable")
-def a_vote_leaves_when_it_is_durable(off: Collection[str]) -> None:  # fault 9
+def a_vote_leaves_when_it_is_durable(off: Collection[str]) -> None:
     lone = Lone(off=off)
     lone.worker.held = True
     _ask_for_vote(lone, 2)
@@ -137,7 +138,7 @@ def a_vote_leaves_when_it_is_durable(off: Collection[str]) -> None:  # fault 9
 
 
 @needs("strangers_must_be_ahead")
-def a_stranger_that_knows_no_more_gets_no_vote(off: Collection[str]) -> None:  # fault 3
+def a_stranger_that_knows_no_more_gets_no_vote(off: Collection[str]) -> None:
     lone = Lone(off=off)
     lone.driver.link(9, up=True)
     _ask_for_vote(lone, 9, last_log_index=lone.driver.journal.last, last_log_term=lone.driver.journal.last_term)
@@ -156,7 +157,7 @@ def an_empty_log_does_not_judge_who_is_new_enough(off: Collection[str]) -> None:
 
 
 @needs("live_leaders_are_kept")
-def a_follower_that_hears_its_leader_does_not_vote(off: Collection[str]) -> None:  # fault 11
+def a_follower_that_hears_its_leader_does_not_vote(off: Collection[str]) -> None:
     lone = Lone(off=off)
     _follow(lone, 2, 3, 4)
     _ask_for_vote(lone, 3)
@@ -164,7 +165,7 @@ def a_follower_that_hears_its_leader_does_not_vote(off: Collection[str]) -> None
 
 
 @needs("lost_votes_are_repeated")
-def the_same_candidate_gets_its_vote_again(off: Collection[str]) -> None:  # fault 11
+def the_same_candidate_gets_its_vote_again(off: Collection[str]) -> None:
     lone = Lone(off=off)
     _ask_for_vote(lone, 2, term=7)
     _ask_for_vote(lone, 2, term=7)
@@ -182,7 +183,7 @@ def _stand(lone: Lone, *backers: int) -> None:
 
 
 @needs("voters_elect")
-def the_vote_of_a_stranger_does_not_count(off: Collection[str]) -> None:  # fault 3
+def the_vote_of_a_stranger_does_not_count(off: Collection[str]) -> None:
     lone = Lone(off=off)
     _stand(lone, 2)
     lone.hear(9, "response_vote")
@@ -198,7 +199,7 @@ def the_vote_of_a_learner_does_not_count(off: Collection[str]) -> None:
 
 
 @needs("votes_count_once")
-def one_voter_counts_once(off: Collection[str]) -> None:  # fault 3
+def one_voter_counts_once(off: Collection[str]) -> None:
     lone = Lone(voters=(1, 2, 3, 4, 5), off=off)
     _stand(lone, 2, 3)
     lone.hear(2, "response_vote")
@@ -207,17 +208,17 @@ def one_voter_counts_once(off: Collection[str]) -> None:  # fault 3
 
 
 @needs("pre_vote")
-def who_reaches_nobody_does_not_raise_the_term(off: Collection[str]) -> None:  # fault 11
+def who_reaches_nobody_does_not_raise_the_term(off: Collection[str]) -> None:
     lone = Lone(off=off)
     lone.wait(10)
     assert lone.driver.core.term == 1
 
 
-# Answers to appends.
+# AppendEntries responses
 
 
 @needs("followers_are_members")
-def the_answer_of_a_removed_member_does_no_harm(off: Collection[str]) -> None:  # fault 12
+def the_answer_of_a_removed_member_does_no_harm(off: Collection[str]) -> None:
     lone = Lone(off=off)
     lone.lead()
     lone.acknowledge(9, 3)
@@ -233,7 +234,7 @@ def nobody_acknowledges_what_the_leader_does_not_have(off: Collection[str]) -> N
 
 
 @needs("next_never_back_by_ack")
-def what_is_in_flight_is_not_sent_again(off: Collection[str]) -> None:  # fault 1
+def what_is_in_flight_is_not_sent_again(off: Collection[str]) -> None:
     lone = Lone(off=off)
     lone.lead()
     first = lone.driver.journal.last + 1
@@ -246,7 +247,7 @@ def what_is_in_flight_is_not_sent_again(off: Collection[str]) -> None:  # fault 
 
 
 @needs("next_never_up_by_reset")
-def of_two_refusals_the_lower_is_followed(off: Collection[str]) -> None:  # fault 18
+def of_two_refusals_the_lower_is_followed(off: Collection[str]) -> None:
     lone = Lone(off=off)
     lone.elect()
     core = lone.driver.core
@@ -268,14 +269,14 @@ def entries_go_again_only_when_their_last_copy_is_refused(off: Collection[str]) 
 
 
 @pytest.mark.parametrize(("rule", "schedule"), SCHEDULES, ids=lambda value: getattr(value, "__name__", value))
-def test_holds_with_the_rule_and_breaks_without(rule: str, schedule: Schedule) -> None:
+def test_schedule_passes_with_rule_and_fails_without(rule: str, schedule: Schedule) -> None:
     schedule(())
     with pytest.raises((AssertionError, KeyError, Diverged)):
         schedule((rule,))
 
 
-def test_a_question_over_a_broken_link_is_void() -> None:
-    """A member that starts again counts its questions anew: the answer to an old one would be too old for the new."""
+def test_barrier_request_is_dropped_when_link_breaks() -> None:
+    """A restarted member reuses its tokens, so the response to an old request could satisfy a new one with stale data."""
     lone = Lone()
     lone.lead()
     lone.hear(2, "barrier", token=1)
@@ -288,7 +289,7 @@ def test_a_question_over_a_broken_link_is_void() -> None:
     assert len(lone.sent("barrier_ok")) == 1
 
 
-def test_what_cannot_be_sent_to_the_leader_is_surely_not_proposed() -> None:
+def test_proposal_without_link_to_leader_is_not_proposed() -> None:
     lone = Lone()
     _follow(lone, 2, 3, 4)
     lone.driver.link(2, up=False)
@@ -299,7 +300,7 @@ def test_what_cannot_be_sent_to_the_leader_is_surely_not_proposed() -> None:
     assert lone.results == [Unreachable((2, 3))]
 
 
-def test_who_has_no_vote_needs_the_leader_alone() -> None:
+def test_learner_needs_only_leader_connection() -> None:
     lone = Lone(voters=(2, 3, 4), learners=(1,))
     for member in (3, 4):
         lone.driver.link(member, up=False)
@@ -310,10 +311,7 @@ def test_who_has_no_vote_needs_the_leader_alone() -> None:
     assert lone.driver.missing == (2, 3, 4)
 
 
-# Levels (a member that is too old for an entry).
-
-
-# Rules that are no switch of the guard: the test takes the code away that holds them.
+# Rules that have no switch: the test patches out the code that implements them.
 
 BROKEN: list[tuple[type | object, str, object, Callable[[], None]]] = []
 
@@ -371,7 +369,7 @@ def _take_at_once(proposals: Proposals, queued: Any, state: State) -> bytes:
 
 
 @breaks_without(Proposals, "_take_alone", _take_at_once)
-def members_change_one_at_a_time() -> None:  # fault 6
+def members_change_one_at_a_time() -> None:
     lone = Lone(voters=(1, 2, 3), learners=(4, 5))
     lone.lead()
     for number in (4, 5):
@@ -385,7 +383,7 @@ def members_change_one_at_a_time() -> None:  # fault 6
 @pytest.mark.parametrize(
     ("owner", "name", "replacement", "schedule"), BROKEN, ids=lambda value: getattr(value, "__name__", "")
 )
-def test_holds_and_breaks_without_its_code(
+def test_schedule_fails_when_rule_is_patched_out(
     owner: object, name: str, replacement: object, schedule: Callable[[], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     schedule()

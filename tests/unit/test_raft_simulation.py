@@ -1,4 +1,4 @@
-"""Random faults on a simulated cluster: every seed keeps every invariant, and comes to rest by itself."""
+"""Random faults on a simulated cluster: every seed must preserve the invariants and recover unaided."""
 
 from collections import Counter
 from typing import Any
@@ -17,20 +17,23 @@ NEEDED = ("matching_entries_stay", "reads_are_confirmed", "acks_are_durable")
 
 
 def _seeds(rule: str) -> range:
-    """Some rules are missed in one seed of a hundred: their search begins where it ended last. Each change of the
-    messages deals the seeds anew."""
+    """Return the seeds to try for a rule.
+
+    Some rules matter in only one seed in a hundred, so their search starts at the last known hit. Any change to the
+    messages changes which seeds hit.
+    """
     first = {"acks_are_durable": 87, "own_terms_commit": 200}.get(rule, 0)
     return range(first, first + 300)
 
 
 @pytest.mark.parametrize("seed", [pytest.param(n, marks=[pytest.mark.slow] * (n >= QUICK)) for n in range(ALL)])
-def test_nothing_acknowledged_is_lost(seed: int) -> None:
+def test_no_acknowledged_write_is_lost(seed: int) -> None:
     world = weather(seed)
-    assert world.acknowledged  # Some storms let nobody lead before they are over: then it is few.
+    assert world.acknowledged  # Some seeds have no leader until the faults end, and acknowledge few.
 
 
 @pytest.mark.parametrize("rule", [*NEEDED[:2], *(pytest.param(rule, marks=pytest.mark.slow) for rule in NEEDED[2:])])
-def test_some_seed_finds_a_rule_that_is_off(rule: str) -> None:
+def test_simulation_detects_disabled_rule(rule: str) -> None:
     with pytest.raises((Broken, Diverged)):
         for seed in _seeds(rule):
             weather(seed, off=(rule,))
@@ -50,16 +53,14 @@ def test_some_seed_finds_a_rule_that_is_off(rule: str) -> None:
         ("reads_are_confirmed", ("cut_one_way",), None),
     ],
 )
-def test_each_class_of_faults_bites_when_its_rule_is_off(
-    rule: str, faults: tuple[str, ...], members: int | None
-) -> None:
+def test_each_fault_class_exposes_its_disabled_rule(rule: str, faults: tuple[str, ...], members: int | None) -> None:
     with pytest.raises((Broken, Diverged)):
         for seed in _seeds(rule):
             weather(seed, members, off=(rule,), only=faults, simple=True)
 
 
 def _three(off: tuple[str, ...] = ()) -> tuple[World, int, int, int]:
-    """Three members at rest: world, leader and the two others."""
+    """Return an idle three-member simulation, its leader and its two followers."""
     world = World(seed=1, off=off)
     world.slow_disk = 0.0
     world.found(3)
@@ -71,7 +72,7 @@ def _three(off: tuple[str, ...] = ()) -> tuple[World, int, int, int]:
 
 
 def _commit_on_a_slow_disk(off: tuple[str, ...] = ()) -> None:
-    """A follower has an entry long before the leader's own disk; then the power of both fails."""
+    """A follower persists an entry long before the leader does, and then both lose power."""
     world, leader, fast, away = _three(off)
     world.partition([away])
     world.members[leader].disk.slowness = 1000.0
@@ -86,7 +87,7 @@ def _commit_on_a_slow_disk(off: tuple[str, ...] = ()) -> None:
     world.settle()
 
 
-def test_a_leader_waits_for_a_disk_that_is_slower_than_its_followers() -> None:
+def test_leader_counts_itself_only_after_its_own_sync() -> None:
     _commit_on_a_slow_disk()
     with pytest.raises(Broken):
         _commit_on_a_slow_disk(off=("own_entries_are_durable",))
@@ -104,18 +105,18 @@ def _unseated_by_one_that_hears_nobody(off: tuple[str, ...] = ()) -> bool:
     return world.members[leader].running.core.term > term
 
 
-def test_one_that_hears_nobody_and_is_heard_unseats_no_leader() -> None:
+def test_prevote_protects_leader_from_one_way_partition() -> None:
     assert not _unseated_by_one_that_hears_nobody()
     assert _unseated_by_one_that_hears_nobody(off=("pre_vote",))
 
 
 @pytest.mark.slow
-def test_twenty_members_keep_what_they_acknowledge() -> None:
+def test_twenty_members_lose_no_acknowledged_write() -> None:
     world = weather(3, members=20)
     assert len(world.members) == 20
 
 
-def test_a_seed_repeats_exactly() -> None:
+def test_seed_is_deterministic() -> None:
     one, other = weather(11), weather(11)
     assert one.describe() == other.describe()
     assert one.acknowledged == other.acknowledged
@@ -137,7 +138,7 @@ def _quiet() -> tuple[World, Counter[str]]:
     return world, sent
 
 
-def test_a_commit_costs_an_append_and_an_answer_a_follower_while_another_follows() -> None:
+def test_sequential_commits_cost_one_round_trip_per_follower() -> None:
     world, sent = _quiet()
     leader = world.leader()
     assert leader is not None
@@ -145,11 +146,11 @@ def test_a_commit_costs_an_append_and_an_answer_a_follower_while_another_follows
     for _ in range(50):
         world.commit(leader.number, raise_counter(leader.running.state, leader.number, "c"))
     beats = 2 * (world.now - started) / HEARTBEAT + 2
-    assert sent["append_entries"] <= (50 + 1) * 2 + beats  # the last one's commit index goes by itself
+    assert sent["append_entries"] <= (50 + 1) * 2 + beats  # The last commit index needs its own message.
     assert sent["next_node_idx"] <= 50 * 2 + beats
 
 
-def test_an_idle_cluster_sends_heartbeats_and_nothing_else() -> None:
+def test_idle_cluster_sends_only_heartbeats() -> None:
     world, sent = _quiet()
     world.run(10.0)
     beats = 2 * 10 / HEARTBEAT
@@ -158,7 +159,7 @@ def test_an_idle_cluster_sends_heartbeats_and_nothing_else() -> None:
     assert set(sent) == {"append_entries", "next_node_idx", "ping"}
 
 
-def test_a_read_asks_voters_alone() -> None:
+def test_read_barrier_contacts_only_voters() -> None:
     world = World(seed=1, limits=Limits())
     world.slow_disk = 0.0
     world.found(20, 3)
@@ -184,8 +185,8 @@ def test_a_read_asks_voters_alone() -> None:
     assert all(sent[number] <= beats for number in world.members if number not in voters)
 
 
-def test_reads_end_over_a_slow_network() -> None:
-    """Answers that take longer than the pause between two questions are no worse for that."""
+def test_reads_complete_on_high_latency_network() -> None:
+    """A response must count even if it takes longer than the interval between retries."""
     world = World(seed=1)
     leader = world.lead(3)
     world.delay = (0.10, 0.11)

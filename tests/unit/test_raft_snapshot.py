@@ -1,4 +1,4 @@
-"""Snapshots between members: taken whole or not at all, never back in time, and nobody waits for what they hold."""
+"""Snapshot installation: atomic, never backwards, and completing the proposals that the snapshot covers."""
 
 import msgspec
 import pytest
@@ -43,7 +43,7 @@ def _send(lone: Lone, data: bytes, *, offset: int = 0, size: int | None = None, 
     lone.settle()
 
 
-def test_a_snapshot_is_installed_and_acknowledged() -> None:
+def test_snapshot_is_installed_and_acknowledged() -> None:
     lone, state = _follower(), _state()
     _send(lone, _file(state))
     assert lone.driver.state.digest() == state.digest()
@@ -56,8 +56,8 @@ def test_a_snapshot_is_installed_and_acknowledged() -> None:
     assert (lone.driver.state.index, lone.driver.journal.last) == (51, 51)
 
 
-def test_it_is_taken_though_it_held_up_the_heartbeats() -> None:
-    """On a slow link a chunk takes longer than a follower waits for its leader."""
+def test_snapshot_is_accepted_after_missed_heartbeats() -> None:
+    """On a slow link, a chunk takes longer than the follower's election timeout."""
     lone, state = _follower(), _state()
     lone.wait(2)
     _send(lone, _file(state))
@@ -65,7 +65,7 @@ def test_it_is_taken_though_it_held_up_the_heartbeats() -> None:
     assert lone.sent("next_node_idx", to=2)[-1]["next_node_idx"] == 51
 
 
-def test_it_comes_in_chunks_and_what_does_not_follow_is_passed_over() -> None:
+def test_out_of_order_and_duplicate_chunks_are_ignored() -> None:
     lone = _follower()
     data = _file(_state(*(_put(str(number)) for number in range(100))))
     third = len(data) // 3
@@ -79,7 +79,7 @@ def test_it_comes_in_chunks_and_what_does_not_follow_is_passed_over() -> None:
     assert lone.driver.state.index == 50
 
 
-def test_an_older_snapshot_changes_nothing() -> None:  # fault 8
+def test_older_snapshot_is_ignored() -> None:
     lone = _follower()
     lone.append(2, 3, [entry(index, 3) for index in range(4, 61)], term=3, commit_index=60)
     digest = lone.driver.state.digest()
@@ -89,7 +89,7 @@ def test_an_older_snapshot_changes_nothing() -> None:  # fault 8
     assert lone.sent("next_node_idx")[-1]["next_node_idx"] == 61
 
 
-def test_a_damaged_snapshot_is_refused_and_a_good_one_taken_after_it() -> None:
+def test_corrupt_snapshot_is_rejected_and_retry_succeeds() -> None:
     lone = _follower()
     data = bytearray(_file(_state()))
     data[len(data) // 2] ^= 1
@@ -101,14 +101,14 @@ def test_a_damaged_snapshot_is_refused_and_a_good_one_taken_after_it() -> None:
     assert lone.driver.state.index == 50
 
 
-def test_a_snapshot_of_another_cluster_is_refused() -> None:
+def test_snapshot_of_another_cluster_is_rejected() -> None:
     lone = _follower()
     foreign = msgspec.structs.replace(HEAD, identity=Identity("other", 1, 2))
     _send(lone, _file(_state(), foreign))
     assert lone.driver.state.index == 3
 
 
-def test_who_waits_for_what_the_snapshot_holds_gets_its_answer() -> None:  # fault 13
+def test_pending_proposal_gets_result_from_snapshot() -> None:
     lone = _follower()
     change = _put("mine")
     lone.propose(change=change)
@@ -117,8 +117,8 @@ def test_who_waits_for_what_the_snapshot_holds_gets_its_answer() -> None:  # fau
     assert lone.results == [Committed(50)]
 
 
-def test_who_waits_for_what_the_snapshot_has_forgotten_learns_that(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may have been carried out: to ask anew under another id could do it twice."""
+def test_pending_proposal_older_than_snapshot_results_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may have been applied, so a retry under a new ID could apply it twice."""
     monkeypatch.setattr("lxdnode.raft.state.ANSWERS_KEPT", 20)
     lone = _follower()
     lone.propose()
@@ -126,7 +126,7 @@ def test_who_waits_for_what_the_snapshot_has_forgotten_learns_that(monkeypatch: 
     assert lone.results == [Forgotten()]
 
 
-def test_the_members_come_with_the_snapshot() -> None:
+def test_snapshot_updates_configuration() -> None:
     lone = _follower()
     _send(lone, _file(_state(), msgspec.structs.replace(HEAD, members=Members((1, 2, 4), (5,)))))
     assert lone.driver.journal.members == Members((1, 2, 4), (5,))
@@ -134,7 +134,7 @@ def test_the_members_come_with_the_snapshot() -> None:
 
 
 def _behind(lone: Lone) -> None:
-    """As leader, forget the log, and let member 3 refuse what it is sent."""
+    """Become leader, compact the log and have member 3 reject an append, so that it needs a snapshot."""
     lone.lead()
     for number in range(40):
         lone.propose(encode(_put(str(number))))
@@ -153,7 +153,7 @@ def _node(lone: Lone, member: int) -> object:
     return next(node for node in lone.driver.core.otherNodes if node.id == member)
 
 
-def test_a_chunk_that_is_not_answered_is_sent_again() -> None:
+def test_unacknowledged_chunk_is_resent() -> None:
     lone = Lone(limits=Limits(snapshot_entries=20, trail_entries=5))
     _behind(lone)
     assert len(lone.sent("snapshot", to=3)) == 1
@@ -169,7 +169,7 @@ def test_a_chunk_that_is_not_answered_is_sent_again() -> None:
     assert sent[0] == head.index + 1
 
 
-def test_who_is_behind_still_after_its_snapshot_gets_the_newer_one_at_once() -> None:
+def test_member_still_behind_after_snapshot_gets_newer_one() -> None:
     lone = Lone(limits=Limits(snapshot_entries=20, trail_entries=5, awaited_bytes=0))
     _behind(lone)
     [first] = lone.sent("snapshot", to=3)
@@ -183,12 +183,12 @@ def test_who_is_behind_still_after_its_snapshot_gets_the_newer_one_at_once() -> 
 
 
 def _keeps_a_snapshot_whose_name_was_not_synced(off: tuple[str, ...] = ()) -> bool:
-    """The process is killed between the new name of a received file and the sync of the directory."""
+    """Return whether a snapshot survives a power loss after a kill between its rename and the directory sync."""
     lone, data = Lone(off=off), _file(_state())
     lone.snapshots.held = True
     _send(lone, data)
     lone.snapshots.held = False
-    lone.disk.fuse = 3  # remove, append and sync; the new name follows
+    lone.disk.fuse = 3  # Remove, append and sync; the rename comes next.
     lone.step()
     assert isinstance(lone.driver.receiver.failure, Stopped)
     lone.disk.fuse = None
@@ -204,6 +204,6 @@ def _keeps_a_snapshot_whose_name_was_not_synced(off: tuple[str, ...] = ()) -> bo
     return lone.driver.state.index == 50
 
 
-def test_a_name_that_a_start_finds_is_durable_before_it_counts() -> None:
+def test_snapshot_name_found_at_startup_is_synced_before_use() -> None:
     assert _keeps_a_snapshot_whose_name_was_not_synced()
     assert not _keeps_a_snapshot_whose_name_was_not_synced(off=("starts_renew",))

@@ -1,4 +1,4 @@
-"""The state machine: the same log gives the same digest on every way to it, and an id is applied once."""
+"""The state machine is deterministic and applies each transaction ID once."""
 
 import uuid
 
@@ -66,7 +66,7 @@ def _through_snapshot(state: State) -> State:
 
 @given(_logs, st.integers(0, 15))
 @settings(max_examples=150, deadline=None)
-def test_a_snapshot_at_any_point_changes_nothing(log: list[list[Transaction]], point: int) -> None:
+def test_snapshot_at_any_point_gives_same_digest(log: list[list[Transaction]], point: int) -> None:
     straight = _play(State(), log)
     resumed = _play(_through_snapshot(_play(State(), log[:point])), log[point:])
     assert straight.digest() == resumed.digest()
@@ -74,7 +74,7 @@ def test_a_snapshot_at_any_point_changes_nothing(log: list[list[Transaction]], p
 
 @given(_logs)
 @settings(max_examples=150, deadline=None)
-def test_repeated_transactions_get_their_first_answer_and_write_nothing(log: list[list[Transaction]]) -> None:
+def test_repeated_transactions_return_first_result_without_writing(log: list[list[Transaction]]) -> None:
     state = State()
     answers: dict[str, object] = {}
     for transactions in log:
@@ -90,7 +90,7 @@ def test_repeated_transactions_get_their_first_answer_and_write_nothing(log: lis
 
 @given(_logs)
 @settings(max_examples=50, deadline=None)
-def test_references_to_older_states_do_not_change(log: list[list[Transaction]]) -> None:
+def test_old_states_are_immutable(log: list[list[Transaction]]) -> None:
     state, seen = State(), []
     for transactions in log:
         seen.append((state, state.digest()))
@@ -99,11 +99,11 @@ def test_references_to_older_states_do_not_change(log: list[list[Transaction]]) 
 
 
 @given(_transactions)
-def test_a_transaction_reads_back(transaction: Transaction) -> None:
+def test_transaction_round_trips(transaction: Transaction) -> None:
     assert decode(encode(transaction)) == transaction
 
 
-def test_fields_from_the_future_are_passed_over() -> None:
+def test_unknown_transaction_fields_are_ignored() -> None:
     data = msgspec.msgpack.decode(encode(_change(Put("t", "g", "n", b"v"))))
     assert decode(msgspec.msgpack.encode({**data, "mood": "sunny"})).id == data["id"]
 
@@ -113,7 +113,7 @@ def _change(*writes: Put | Delete, **fields: object) -> Transaction:
     return msgspec.structs.replace(made, **fields)
 
 
-def test_revisions_guard_documents_and_groups() -> None:
+def test_revision_preconditions_on_records_and_groups() -> None:
     state = _play(State(), [[_change(Put("t", "g", "n", b"1"))]])
     expected = Expect("t", "g", "n", 1)
     both = [_change(Put("t", "g", "n", b"2"), expects=(expected,)) for _ in range(2)]
@@ -127,7 +127,7 @@ def test_revisions_guard_documents_and_groups() -> None:
     assert apply(gone, 4, [_change(expects=(group,))]).outcomes == (Conflict(4, group),)
 
 
-def test_an_id_too_old_to_be_known_expires() -> None:
+def test_transaction_older_than_dedup_window_expires() -> None:
     change = _change(Put("t", "g", "n", b"1"))
     state = apply(State(), 1, [change]).state
     last = ANSWERS_KEPT
@@ -138,7 +138,7 @@ def test_an_id_too_old_to_be_known_expires() -> None:
     assert later.state.answer(change.id) is None
 
 
-def test_empty_groups_are_forgotten_when_nobody_can_expect_them() -> None:
+def test_empty_groups_are_dropped_after_dedup_window() -> None:
     state = apply(State(), 1, [_change(Put("t", "g", "n", b"1"))]).state
     state = apply(state, 2, [_change(Delete("t", "g", "n"))]).state
     assert apply(state, ANSWERS_KEPT, []).state.group_revision("t", "g") == 2
@@ -147,13 +147,13 @@ def test_empty_groups_are_forgotten_when_nobody_can_expect_them() -> None:
     assert swept.digest() == State(index=swept.index).digest(), "a snapshot knows no empty table"
 
 
-def test_a_committed_transaction_raises_the_level() -> None:
+def test_only_committed_transaction_raises_schema_version() -> None:
     refused = _change(level=2, expects=(Expect("t", "g", "n", 5),))
     assert apply(State(), 1, [refused]).state.level == 1
     assert apply(State(), 1, [_change(level=2)]).state.level == 2
 
 
-def test_a_damaged_snapshot_is_not_believed() -> None:
+def test_corrupt_snapshot_is_rejected() -> None:
     state = _play(State(), [[_change(Put("t", "g", str(number), b"x"))] for number in range(30)])
     head = SnapshotHead(Identity("c", 1, 1), state.index, 1, Members((1,)), state.level)
     data = b"".join(snapshot.encode(head, state))

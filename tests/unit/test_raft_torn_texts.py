@@ -1,4 +1,4 @@
-"""A record whose text looks like a record, and a power cut while it is written."""
+"""Log entries whose payload looks like a WAL record, combined with torn writes."""
 
 import random
 from contextlib import closing
@@ -15,13 +15,13 @@ from tests.harness.lone import entry
 from tests.unit.test_raft_journal import _written
 
 
-def test_the_journal_opens_wherever_the_write_has_ended() -> None:
+def test_log_opens_after_torn_write_of_embedded_frame() -> None:
     text, found = frame(b"anybody's description") + b"y" * 5000, set[int]()
     for seed in range(200):
         disk = MemoryDisk(random.Random(seed))
         journal, files = _written(disk)
         journal.add(*entry(7, 3, transaction(State(), 1, writes=(Put("t", "", "n", text),))))
-        disk.stop_in(lambda: files.write(journal.take()), seed % 6)  # noqa: B023  # It is called at once.
+        disk.stop_in(lambda: files.write(journal.take()), seed % 6)  # noqa: B023  # Called immediately.
         disk.cut_power()
         read, _ = segments.load(disk)
         assert read[:] == journal[:][: len(read[:])]
@@ -29,8 +29,8 @@ def test_the_journal_opens_wherever_the_write_has_ended() -> None:
     assert found == {6, 7}
 
 
-def test_such_texts_do_not_use_up_the_descriptors(tmp_path: Path) -> None:
-    """Each begins a segment, and thousands of these may be there before a snapshot lets them go."""
+def test_embedded_frames_do_not_leak_descriptors(tmp_path: Path) -> None:
+    """Each such entry starts a new segment, and thousands can accumulate before the next snapshot."""
     with closing(Directory(tmp_path)) as disk:
         journal, files = _written(disk)
         before = len(list(Path("/proc/self/fd").iterdir()))

@@ -1,4 +1,4 @@
-"""A majority that hangs on a voter which needs a snapshot: it gets there, however long that takes."""
+"""A snapshot transfer that the quorum depends on must complete, however long it takes."""
 
 import errno
 from collections.abc import Callable, Collection
@@ -16,12 +16,12 @@ from tests.harness.simulation import World
 
 @pytest.fixture(autouse=True)
 def slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A snapshot of the simulation is small; in so many pieces it takes longer than any election."""
+    """Use tiny chunks, so that transferring the simulation's small snapshot outlasts any election."""
     monkeypatch.setattr(transfer, "CHUNK", 20)
 
 
 def _back_after_long(off: Collection[str] = ()) -> tuple[World, Member, Member]:
-    """Three voters: one leads, one is dead, and the third comes back to a log that begins behind its end."""
+    """Return three voters: one leads, one is dead, and one has restarted behind the leader's compacted log."""
     world = World(seed=2, off=off)
     leader = world.lead(3)
     late, dead = (world.members[number] for number in world.members if number != leader.number)
@@ -75,14 +75,14 @@ def _it_needs_no_other_though_newer_ones_are_written(off: Collection[str] = ()) 
         ("the_log_waits", _it_needs_no_other_though_newer_ones_are_written),
     ],
 )
-def test_it_gets_there_and_would_not_without_the_rule(rule: str, schedule: Callable[[Collection[str]], None]) -> None:
+def test_transfer_completes_with_rule_and_fails_without(rule: str, schedule: Callable[[Collection[str]], None]) -> None:
     schedule(())
     with pytest.raises(AssertionError):
         schedule((rule,))
 
 
 def _leave_room(disk: MemoryDisk, room: int, monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:
-    """The disk takes so many more bytes, and those that are freed. Gives what tells how many are left."""
+    """Limit a disk to `room` more bytes than it holds now. Return a function that gives the free space."""
     size, append = sum(map(disk.size, disk.names())) + room, disk.append
 
     def left() -> int:
@@ -99,7 +99,7 @@ def _leave_room(disk: MemoryDisk, room: int, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def _back_with_little_room(monkeypatch: pytest.MonkeyPatch, changes: int) -> tuple[World, Member, Callable[[], int]]:
-    """As `_back_after_long`, with room for the journal but not for the snapshot, and a history of so many changes."""
+    """Like `_back_after_long`, with space for the log but not the snapshot, and a history of `changes` changes."""
     monkeypatch.setattr(transfer, "CHUNK", 2000)
     world = World(seed=2)
     leader = world.lead(3)
@@ -114,20 +114,20 @@ def _back_with_little_room(monkeypatch: pytest.MonkeyPatch, changes: int) -> tup
     return world, late, _leave_room(late.disk, 5000, monkeypatch)
 
 
-def test_the_history_makes_room_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_is_pruned_to_make_space_for_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     world, late, _left = _back_with_little_room(monkeypatch, 600)
     assert world.run(60, lambda: bool(world.installed[late.number])), "it never gets its snapshot"
     world.commit(late.number, raise_counter(late.running.state, late.number, "together"))
 
 
-def test_one_that_does_not_fit_gives_the_room_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partial_snapshot_is_removed_on_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     world, late, left = _back_with_little_room(monkeypatch, 0)
     assert world.run(10, lambda: is_full(late.running.receiver.failure))
     world.run(1)
     assert left() >= 4000
 
 
-def test_one_that_does_not_fit_shows_as_a_full_disk_until_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_is_reported_full_until_snapshot_fits(monkeypatch: pytest.MonkeyPatch) -> None:
     world, late, _left = _back_with_little_room(monkeypatch, 0)
     assert world.run(10, lambda: Status.of(late.running).disk_full)
     assert not world.run(10, lambda: not Status.of(late.running).disk_full), "also while it is sent again"

@@ -1,4 +1,4 @@
-"""Links: frames come out as they went in, in order and however they were cut; the newest stream is the link."""
+"""Peer connections: framing, ordering, timeouts, reconnects and handshake validation."""
 
 import random
 
@@ -14,7 +14,7 @@ from tests.harness.loops import loop_runs
 
 
 class Side:
-    """One member's transport, and what came over it."""
+    """One member's transport, with the messages and link changes that it received."""
 
     def __init__(self, number: int, cluster: str = "c") -> None:
         self.received: list[Message] = []
@@ -37,7 +37,7 @@ class Side:
 
 
 class Crumbs(trio.abc.ReceiveStream):
-    """Gives what comes out of a stream in pieces of a few bytes."""
+    """A receive stream that returns a few bytes at a time."""
 
     def __init__(self) -> None:
         self.source = trio.testing.MemoryReceiveStream()
@@ -62,7 +62,7 @@ async def _connect(nursery: trio.Nursery, one: Side, other: Side, streams: Strea
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_messages_arrive_whole_and_in_order_however_they_are_cut(nursery: trio.Nursery) -> None:
+async def test_fragmented_messages_arrive_intact_and_in_order(nursery: trio.Nursery) -> None:
     one, other = Side(1), Side(2)
     there, back = trio.testing.MemorySendStream(), trio.testing.MemorySendStream()
     here, crumbs = trio.testing.MemoryReceiveStream(), Crumbs()
@@ -83,7 +83,7 @@ async def _pump(sender: trio.testing.MemorySendStream, receiver: trio.testing.Me
     receiver.put_data(sender.get_data_nowait())
 
 
-async def test_the_newest_stream_is_the_link(nursery: trio.Nursery) -> None:
+async def test_new_stream_replaces_existing_link(nursery: trio.Nursery) -> None:
     one, other = Side(1), Side(2)
     await _connect(nursery, one, other, _pair())
     await _connect(nursery, one, other, _pair())
@@ -94,7 +94,7 @@ async def test_the_newest_stream_is_the_link(nursery: trio.Nursery) -> None:
     nursery.cancel_scope.cancel()
 
 
-async def test_a_silent_link_is_given_up(autojump_clock: trio.testing.MockClock) -> None:
+async def test_silent_link_times_out(autojump_clock: trio.testing.MockClock) -> None:
     one = Side(1)
     ours, theirs = _pair()
     await theirs.send_all(encode({"type": "hello", "cluster": "c", "epoch": 1, "member": 2}))
@@ -104,7 +104,7 @@ async def test_a_silent_link_is_given_up(autojump_clock: trio.testing.MockClock)
     assert one.links == [(2, True), (2, False)]
 
 
-async def test_a_long_message_arrives_over_a_slow_link(autojump_clock: trio.testing.MockClock) -> None:
+async def test_long_message_arrives_over_slow_link(autojump_clock: trio.testing.MockClock) -> None:
     two = Side(2)
     mine, theirs = _pair()
     async with trio.open_nursery() as nursery:
@@ -120,7 +120,7 @@ async def test_a_long_message_arrives_over_a_slow_link(autojump_clock: trio.test
         nursery.cancel_scope.cancel()
 
 
-async def test_links_that_carry_nothing_stay(autojump_clock: trio.testing.MockClock) -> None:
+async def test_idle_link_stays_up(autojump_clock: trio.testing.MockClock) -> None:
     one, other = Side(1), Side(2)
     async with trio.open_nursery() as nursery:
         await _connect(nursery, one, other, _pair())
@@ -129,12 +129,12 @@ async def test_links_that_carry_nothing_stay(autojump_clock: trio.testing.MockCl
         nursery.cancel_scope.cancel()
 
 
-async def test_nobody_who_says_nothing_is_waited_for(autojump_clock: trio.testing.MockClock) -> None:
+async def test_missing_hello_times_out(autojump_clock: trio.testing.MockClock) -> None:
     with pytest.raises(trio.TooSlowError):
         await Side(1).transport.serve(_pair()[0], 2)
 
 
-async def test_what_is_no_frame_ends_the_link(nursery: trio.Nursery) -> None:
+async def test_oversized_frame_closes_link(nursery: trio.Nursery) -> None:
     one = Side(1)
     ours, theirs = _pair()
     await theirs.send_all(encode({"type": "hello", "cluster": "c", "epoch": 1, "member": 2}))
@@ -145,14 +145,14 @@ async def test_what_is_no_frame_ends_the_link(nursery: trio.Nursery) -> None:
     assert one.links == [(2, True), (2, False)]
 
 
-async def test_another_member_than_expected_is_refused() -> None:
+async def test_unexpected_member_is_rejected() -> None:
     ours, theirs = _pair()
     await theirs.send_all(encode({"type": "hello", "cluster": "c", "epoch": 1, "member": 3}))
     with pytest.raises(HelloRefused, match="member 3"):
         await Side(1).transport.serve(ours, 2)
 
 
-async def test_dialling_is_tried_again_until_it_works(autojump_clock: trio.testing.MockClock) -> None:
+async def test_dial_is_retried_until_it_succeeds(autojump_clock: trio.testing.MockClock) -> None:
     one, other = Side(1), Side(2)
     dialled: list[int] = []
 
@@ -178,7 +178,7 @@ async def test_dialling_is_tried_again_until_it_works(autojump_clock: trio.testi
         nursery.cancel_scope.cancel()
 
 
-async def test_who_has_just_started_does_not_wait_until_it_is_dialled(autojump_clock: trio.testing.MockClock) -> None:
+async def test_restarted_member_dials_without_waiting_to_be_dialled(autojump_clock: trio.testing.MockClock) -> None:
     dialled: list[float] = []
 
     async def dial(member: int) -> trio.abc.Stream:
@@ -194,8 +194,8 @@ async def test_who_has_just_started_does_not_wait_until_it_is_dialled(autojump_c
         nursery.cancel_scope.cancel()
 
 
-async def test_a_full_stream_keeps_the_order() -> None:
-    """Real sockets whose buffers fill: what does not fit waits for the writer, and nothing overtakes it."""
+async def test_order_is_preserved_when_socket_buffer_is_full() -> None:
+    """Uses real sockets. Messages that do not fit are queued, and later ones must not overtake them."""
     one, other = Side(1), Side(2)
     ends = trio.socket.socketpair()
     streams = (trio.SocketStream(ends[0]), trio.SocketStream(ends[1]))
@@ -210,8 +210,8 @@ async def test_a_full_stream_keeps_the_order() -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_only_a_member_can_say_that_there_is_a_newer_epoch() -> None:
-    """One that was removed by force still has its key, and would stop the cluster by a word."""
+async def test_only_current_member_can_announce_newer_epoch() -> None:
+    """A force-removed member still has its key, and could otherwise halt the cluster with one message."""
     hello = encode({"type": "hello", "cluster": "c", "epoch": 999, "member": 2})
     for is_member in (True, False):
         side = Side(1)
@@ -222,8 +222,8 @@ async def test_only_a_member_can_say_that_there_is_a_newer_epoch() -> None:
         assert side.is_superseded is is_member
 
 
-async def test_who_was_removed_is_told_so_and_heard_no_more() -> None:
-    """The link is from before, and it may have been removed because nobody trusts it."""
+async def test_removed_member_is_notified_and_disconnected() -> None:
+    """The connection predates the removal, and the member may have been removed because it is compromised."""
     one, other = Side(1), Side(2)
     async with trio.open_nursery() as nursery:
         await _connect(nursery, one, other, _pair())
@@ -238,16 +238,16 @@ async def test_who_was_removed_is_told_so_and_heard_no_more() -> None:
     assert one.links == [(2, True), (2, False)]
 
 
-async def test_who_was_removed_does_not_hold_up_the_others() -> None:
+async def test_large_hello_from_removed_member_does_not_block_event_loop() -> None:
     ours, theirs = _pair()
     dear = encode({"type": "hello", "cluster": "c", "epoch": 1, "member": 2, "more": [[]] * 4_000_000})
     async with loop_runs(), trio.open_nursery() as nursery:
         nursery.start_soon(theirs.send_all, dear)
-        with pytest.raises(trio.BrokenResourceError, match="a frame of"):
+        with pytest.raises(trio.BrokenResourceError, match="Raft frame of"):
             await Side(1).transport.dismiss(ours, 2, {"type": "removed"})
 
 
-async def test_nor_by_a_hello_whose_end_it_holds_back_until_then() -> None:
+async def test_large_hello_completed_after_removal_does_not_block_event_loop() -> None:
     one, (ours, theirs) = Side(1), _pair()
     dear = encode({"type": [[]] * 4_000_000})
 
@@ -263,7 +263,7 @@ async def test_nor_by_a_hello_whose_end_it_holds_back_until_then() -> None:
             await one.transport.serve(ours, 2)
 
 
-async def test_nor_by_many_small_frames_behind_its_hello_on_many_streams() -> None:
+async def test_frame_flood_from_removed_member_does_not_block_event_loop() -> None:
     hello = encode({"type": "hello", "cluster": "c", "epoch": 1, "member": 2})
     crowd = hello + encode({}) * 50_000
     async with loop_runs(), trio.open_nursery() as nursery:
@@ -283,7 +283,7 @@ async def _dismiss_after(time: float, stream: trio.abc.Stream) -> None:
     [b"\xa1\xff", b"\x91" * 4000 + b"\x00", bytes.fromhex("c70cff 3b9ac9ff 0000003afff4417f")],
     ids=["no-utf8", "nested", "year-10000"],
 )
-async def test_a_hello_that_cannot_be_read_ends_its_stream_and_nothing_else(value: bytes) -> None:
+async def test_undecodable_hello_closes_only_its_stream(value: bytes) -> None:
     ours, theirs = _pair()
     hello = b"\x81\xa4type" + value
     await theirs.send_all(len(hello).to_bytes(4) + hello)
@@ -291,8 +291,8 @@ async def test_a_hello_that_cannot_be_read_ends_its_stream_and_nothing_else(valu
         await Side(1).transport.dismiss(ours, 2, {"type": "removed"})
 
 
-async def test_a_stream_that_is_meant_for_a_former_number_does_not_end_the_link(nursery: trio.Nursery) -> None:
-    """Who was away dials a member that has left and joined again by the number that it had."""
+async def test_stream_for_former_member_number_does_not_replace_link(nursery: trio.Nursery) -> None:
+    """A member that was offline may dial a peer by the number that it had before leaving and rejoining."""
     one, other = Side(1), Side(2)
     await _connect(nursery, one, other, _pair())
     mine, theirs = _pair()

@@ -1,4 +1,4 @@
-"""The threads of the log, which wake its loop when a disk has done something."""
+"""The Raft disk worker threads, which wake the event loop when a job completes."""
 
 import os
 from contextlib import suppress
@@ -13,7 +13,7 @@ from tests.harness.changes import member_put
 from tests.harness.logs import CLUSTER, Cluster, change, put
 
 
-async def test_a_log_that_is_woken_for_nothing_goes_on(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_spurious_wakeup_is_harmless(tmp_path: Path, nursery: trio.Nursery) -> None:
     cluster = Cluster(tmp_path, nursery)
     initial = change(None, member_put(1, voter=True))
     log = await cluster.add(Log.create(tmp_path / "1", cluster=CLUSTER, initial=initial))
@@ -30,7 +30,7 @@ async def test_a_log_that_is_woken_for_nothing_goes_on(tmp_path: Path, nursery: 
         assert await log.commit(change(log, put(str(number))))
 
 
-async def test_a_log_ends_in_good_order_while_a_snapshot_is_written(tmp_path: Path) -> None:
+async def test_shutdown_during_snapshot_write_is_clean(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         await nursery.start(Log.create(tmp_path, cluster=CLUSTER, initial=change(None, member_put(1, voter=True))).run)
         nursery.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""Whom a member without its store asks: what its note says, and how others are reached while its log is behind."""
+"""How a member that lost its database finds its peers: the saved peer list, and dialling while catching up."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ from lxdnode.raft.state import State, apply
 
 
 def _log() -> Log:
-    """A log of two members in which nothing more happens."""
+    """Return a fake, static log of a two-member cluster."""
     draft = Draft(State())
     draft.put(CLUSTERS, CLUSTER, Cluster(enabled=True))
     for number in (1, 2):
@@ -32,9 +32,7 @@ def _log() -> Log:
     return cast(Log, own)
 
 
-async def test_a_note_that_the_disk_did_not_take_is_written_later(
-    tmp_path: Path, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_failed_peer_list_write_is_retried(tmp_path: Path, autojump_clock: trio.testing.MockClock) -> None:
     in_the_way = tmp_path / "notes"
     in_the_way.write_text("")
     notes = Notes(in_the_way)
@@ -48,10 +46,10 @@ async def test_a_note_that_the_disk_did_not_take_is_written_later(
     assert place is not None and [one.address for one in place.members] == ["10.0.0.2:8443"]
 
 
-async def test_the_first_release_finds_another_note_than_its_own(
+async def test_peer_list_differs_from_first_release_format(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """It writes who the others are, when that is not what is there. Else what it does not know would stay and age."""
+    """The first release rewrites the file only if its peers differ. Otherwise fields unknown to it would go stale."""
     notes = Notes(tmp_path)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(keep_note, notes, _log())
@@ -62,8 +60,8 @@ async def test_the_first_release_finds_another_note_than_its_own(
 
 
 @pytest.mark.parametrize(("index", "port"), [(1, 2), (2, 1)], ids=["behind", "there"])
-async def test_documents_of_the_past_do_not_say_where_a_member_is(tmp_path: Path, index: int, port: int) -> None:
-    """Nor which key it shows."""
+async def test_saved_address_is_used_until_log_catches_up(tmp_path: Path, index: int, port: int) -> None:
+    """Outdated records must determine neither a peer's address nor its key."""
     keypair.load_or_make(tmp_path, "server")
     draft = Draft(State())
     draft.put(MEMBERS, "2", Member(number=2, address="127.0.0.1:1"))

@@ -1,4 +1,4 @@
-"""A member that is being removed, when a step of that fails."""
+"""Member removal and voter changes when a step fails or a disk hangs."""
 
 import threading
 from pathlib import Path
@@ -29,10 +29,10 @@ def _removals(log: Log, directory: Path) -> removals.Removals:
     return removals.Removals(node, cast(Any, None))
 
 
-async def test_who_does_not_give_up_its_vote_in_time_stays_a_member(
+async def test_removal_is_rolled_back_if_demotion_times_out(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody takes the votes of these logs: that is the work of the leader's daemon."""
+    """No demotion happens here, because that is done by the leader's daemon."""
     cluster = Cluster(tmp_path, nursery)
     await cluster.found(3)
     log = cluster.logs[1]
@@ -50,9 +50,7 @@ async def test_who_does_not_give_up_its_vote_in_time_stays_a_member(
     assert found.phase == "member"
 
 
-async def test_a_late_take_back_leaves_the_removal_by_another_member_alone(
-    tmp_path: Path, nursery: trio.Nursery
-) -> None:
+async def test_late_rollback_does_not_cancel_removal_by_another_member(tmp_path: Path, nursery: trio.Nursery) -> None:
     cluster = Cluster(tmp_path, nursery)
     await cluster.found(3)
 
@@ -67,7 +65,7 @@ async def test_a_late_take_back_leaves_the_removal_by_another_member_alone(
     assert phase() == "leaving"
 
 
-async def test_a_removal_ends_with_the_member_that_has_begun_it(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_removal_is_rolled_back_when_its_initiator_is_removed(tmp_path: Path, nursery: trio.Nursery) -> None:
     cluster = Cluster(tmp_path, nursery)
     await cluster.found(3)
     await cluster.logs[1].caught_up()
@@ -77,10 +75,8 @@ async def test_a_removal_ends_with_the_member_that_has_begun_it(tmp_path: Path, 
     assert [(one.number, one.phase) for one in rules.members(draft)] == [(1, "member"), (3, "member")]
 
 
-async def test_no_vote_is_taken_while_the_disk_of_a_needed_voter_takes_nothing(
-    tmp_path: Path, nursery: trio.Nursery
-) -> None:
-    """That voter answers heartbeats. In a quiet cluster the removal is the first change that it misses."""
+async def test_no_demotion_while_needed_voter_has_hung_disk(tmp_path: Path, nursery: trio.Nursery) -> None:
+    """That voter still answers heartbeats. In an idle cluster, the removal is the first change that it misses."""
     cluster = Cluster(tmp_path, nursery)
     await cluster.found(3)
     await within(5, lambda: all(len(log.status().connected) == 2 for log in cluster.logs.values()))
@@ -101,10 +97,10 @@ async def test_no_vote_is_taken_while_the_disk_of_a_needed_voter_takes_nothing(
     await within(5, lambda: leaving not in leader.status().members.voters)
 
 
-async def test_no_vote_goes_to_a_spare_whose_disk_has_stopped_since_the_last_change(
+async def test_spare_with_recently_hung_disk_is_not_promoted(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In a quiet cluster it lacks nothing. With its vote, two of four would have to commit."""
+    """In an idle cluster it looks up to date. Promoting it would leave only two working voters out of four."""
     monkeypatch.setattr(voters, "REPLACE_AFTER", 1.0)
     cluster = Cluster(tmp_path, nursery)
     await cluster.found(3, spares=1)

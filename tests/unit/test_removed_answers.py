@@ -1,4 +1,4 @@
-"""A member that was removed is asked to reset itself, and may answer as it likes."""
+"""The reset request to a removed member, whose response is untrusted."""
 
 from contextlib import suppress
 from types import SimpleNamespace
@@ -14,7 +14,7 @@ async def _tell_reset(stream: trio.abc.Stream) -> None:
     await Removals._tell_reset(cast(Any, None), cast(Any, SimpleNamespace(name="m2")), stream)
 
 
-async def test_an_endless_answer_is_not_kept(nursery: trio.Nursery) -> None:
+async def test_endless_response_is_not_buffered(nursery: trio.Nursery) -> None:
     ours, theirs = trio.testing.lockstep_stream_pair()
     sent = 0
 
@@ -33,7 +33,7 @@ async def test_an_endless_answer_is_not_kept(nursery: trio.Nursery) -> None:
     assert sent < 2**22
 
 
-async def test_silence_does_not_hold_up_all_later_removals(autojump_clock: trio.testing.MockClock) -> None:
+async def test_silent_member_does_not_block_later_removals(autojump_clock: trio.testing.MockClock) -> None:
     ours, _theirs = trio.testing.memory_stream_pair()
     with trio.fail_after(3600):
         await _tell_reset(ours)

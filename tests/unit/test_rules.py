@@ -1,4 +1,4 @@
-"""The rules of server settings, certificates, profiles and members, as functions from a snapshot to a transaction."""
+"""Transaction functions for server settings, certificates, profiles and members."""
 
 import ssl
 
@@ -37,7 +37,7 @@ def patch(world: Documents, **values: object) -> set[str]:
     return world.do(lambda draft: setting_rules.change(draft, 1, named, "00ff", replace=False))
 
 
-def test_a_setting_at_its_default_is_not_stored(world: Documents) -> None:
+def test_default_setting_is_not_stored(world: Documents) -> None:
     assert patch(world, images__auto_update_interval="6") == set()
     assert patch(world, images__auto_update_interval="7") == {"images.auto_update_interval"}
     assert effective(world.view, 1) == {"images.auto_update_interval": "7"}
@@ -45,7 +45,7 @@ def test_a_setting_at_its_default_is_not_stored(world: Documents) -> None:
     assert effective(world.view, 1) == {}
 
 
-def test_put_resets_what_it_does_not_name_and_keeps_a_password_given_back_as_true(world: Documents) -> None:
+def test_put_resets_omitted_keys_and_keeps_password_sent_as_true(world: Documents) -> None:
     patch(world, core__proxy_http="http://x", core__trust_password="secret")
     world.do(lambda draft: setting_rules.change(draft, 1, {PASSWORD: True}, "", replace=True))
     assert effective(world.view, 1) == {PASSWORD: "00ff"}
@@ -54,7 +54,7 @@ def test_put_resets_what_it_does_not_name_and_keeps_a_password_given_back_as_tru
     assert effective(world.view, 1) == {}
 
 
-def test_member_keys_are_those_of_one_member(world: Documents) -> None:
+def test_member_specific_keys_apply_to_one_member(world: Documents) -> None:
     patch(world, core__https_address="192.0.2.1")
     assert value_of(world.view, 1, "core.https_address") == "192.0.2.1:8443"
     assert value_of(world.view, 2, "core.https_address") == ""
@@ -94,19 +94,19 @@ def test_member_keys_are_those_of_one_member(world: Documents) -> None:
         ),
     ],
 )
-def test_wrong_settings_are_refused_in_lxds_words(world: Documents, values: dict[str, object], words: str) -> None:
+def test_invalid_setting_gives_lxd_error(world: Documents, values: dict[str, object], words: str) -> None:
     with pytest.raises(Invalid) as caught:
         world.do(lambda draft: setting_rules.change(draft, 1, values, "", replace=False))
     assert str(caught.value) == words
 
 
-def test_addresses_get_a_port() -> None:
+def test_default_port_is_added_to_addresses() -> None:
     assert [with_port(text) for text in ("", "h", "h:1", "[::1]", "[::1]:9", "fe80::1", ":9", "h:")] == [
         "", "h:8443", "h:1", "[::1]:8443", "[::1]:9", "[fe80::1]:8443", ":9", "h:8443",
     ]  # fmt: skip
 
 
-def test_a_password_matches_its_hash_and_no_other() -> None:
+def test_password_hash_matches_only_its_password() -> None:
     stored = hash_password("secret")
     assert matches_password(stored, "secret")
     assert not matches_password(stored, "Secret")
@@ -124,7 +124,7 @@ def test_a_password_matches_its_hash_and_no_other() -> None:
         ("", "192.0.2.1:9443", "192.0.2.1:9443"),
     ],
 )
-def test_a_member_advertises_an_address_that_others_reach(listening: str, given: str, address: str | None) -> None:
+def test_advertised_address_must_be_specific(listening: str, given: str, address: str | None) -> None:
     config = {"core.https_address": listening, "cluster.https_address": given}
     if address is not None:
         assert setting_rules.advertised(config) == address
@@ -148,14 +148,14 @@ def test_a_member_advertises_an_address_that_others_reach(listening: str, given:
         ("0.0.0.0:8443", "[2001:db8::1]:8443", ("0.0.0.0:8443", "[2001:db8::1]:8443")),
     ],
 )
-def test_the_cluster_has_a_listener_of_its_own_unless_the_first_covers_it(
+def test_cluster_address_gets_listener_unless_already_covered(
     listening: str, given: str, addresses: tuple[str, ...]
 ) -> None:
     assert setting_rules.listened({"core.https_address": listening, "cluster.https_address": given}) == addresses
 
 
 @pytest.mark.parametrize("address", ["[::]:8443", "0.0.0.0", "::", ":8443"])
-def test_the_address_for_the_members_is_no_wildcard(world: Documents, address: str) -> None:
+def test_cluster_address_cannot_be_wildcard(world: Documents, address: str) -> None:
     with pytest.raises(Invalid, match="Wildcard addresses aren't allowed$"):
         patch(world, cluster__https_address=address)
 
@@ -163,7 +163,7 @@ def test_the_address_for_the_members_is_no_wildcard(world: Documents, address: s
 # Certificates
 
 
-def test_a_certificate_is_found_by_the_beginning_of_its_fingerprint(world: Documents) -> None:
+def test_certificate_is_found_by_fingerprint_prefix(world: Documents) -> None:
     pair = make()
     fingerprint = world.do(lambda draft: certificate_rules.add(draft, pair.der, "laptop"))
     assert fingerprint == pair.fingerprint
@@ -175,12 +175,12 @@ def test_a_certificate_is_found_by_the_beginning_of_its_fingerprint(world: Docum
         certificate_rules.find(world.view, fingerprint)
 
 
-def test_base64_may_come_in_lines() -> None:
+def test_base64_certificate_may_contain_newlines() -> None:
     pair = make()
     assert certificate_rules.decode("\r\n".join(pair.certificate.splitlines()[1:-1])) == pair.der
 
 
-def test_what_is_no_certificate_is_refused() -> None:
+def test_invalid_certificate_is_rejected() -> None:
     with pytest.raises(Invalid, match="^invalid certificate material"):
         certificate_rules.decode("AAAA")
     with pytest.raises(Invalid, match="^illegal base64"):
@@ -190,7 +190,7 @@ def test_what_is_no_certificate_is_refused() -> None:
 # Profiles
 
 
-def test_a_profile_lives_its_life(world: Documents) -> None:
+def test_profile_create_update_rename_delete(world: Documents) -> None:
     id = world.do(lambda draft: profile_rules.create(draft, Profile(name="web", config={"user.a": "1"})))
     world.do(lambda draft: profile_rules.replace(draft, "web", "for the web", {"user.b": "2"}, {}))
     assert world.view.named(PROFILES, "web") == (
@@ -208,13 +208,13 @@ def test_a_profile_lives_its_life(world: Documents) -> None:
     ("name", "words"),
     [("", "No name provided"), ("a/b", "Profile names may not contain slashes"), ("..", "Invalid profile name '..'")],
 )
-def test_wrong_profile_names_are_refused(world: Documents, name: str, words: str) -> None:
+def test_invalid_profile_name_is_rejected(world: Documents, name: str, words: str) -> None:
     with pytest.raises(Invalid) as caught:
         world.do(lambda draft: profile_rules.create(draft, Profile(name=name)))
     assert str(caught.value) == words
 
 
-def test_a_profile_in_use_stays_and_the_default_one_always(world: Documents) -> None:
+def test_used_and_default_profiles_cannot_be_deleted(world: Documents) -> None:
     id = world.do(lambda draft: profile_rules.create(draft, Profile(name="web")))
     world.do(lambda draft: draft.refer(PROFILES.reference(id), "container:1"))
     with pytest.raises(Invalid, match="^Profile is currently in use$"):
@@ -226,7 +226,7 @@ def test_a_profile_in_use_stays_and_the_default_one_always(world: Documents) -> 
         world.do(lambda draft: profile_rules.rename(draft, "default", "x"))
 
 
-def test_bad_content_is_a_400_at_creation_and_a_500_later_as_lxd_has_it(world: Documents) -> None:
+def test_invalid_profile_config_is_400_on_create_and_500_on_update(world: Documents) -> None:
     with pytest.raises(Invalid, match="Unknown configuration key: nope"):
         world.do(lambda draft: profile_rules.create(draft, Profile(name="web", config={"nope": "1"})))
     world.do(lambda draft: profile_rules.create(draft, Profile(name="web")))
@@ -249,20 +249,20 @@ def clustered(world: Documents) -> Documents:
     return world
 
 
-def test_bootstrap_names_the_member_and_happens_once(clustered: Documents) -> None:
+def test_bootstrap_names_member_and_happens_once(clustered: Documents) -> None:
     assert member_rules.is_clustered(clustered.view)
     assert member_rules.named(clustered.view, "a").address == "192.0.2.1:8443"
     with pytest.raises(NodeError, match="^the node is already part of a cluster$"):
         clustered.do(lambda draft: member_rules.bootstrap(draft, 1, "c", "192.0.2.1:8443", "PEM"))
 
 
-def test_a_server_without_an_address_cannot_bootstrap(world: Documents) -> None:
+def test_bootstrap_requires_address(world: Documents) -> None:
     world.do(lambda draft: member_rules.first_member(draft, Member(number=1, voter=True)))
     with pytest.raises(NodeError, match=r"^no core\.https_address config is set on this node$"):
         world.do(lambda draft: member_rules.bootstrap(draft, 1, "a", "", "PEM"))
 
 
-def test_a_joining_member_is_in_no_list_until_it_has_joined(clustered: Documents) -> None:
+def test_joining_member_is_not_listed_until_joined(clustered: Documents) -> None:
     accepted = clustered.do(lambda draft: member_rules.accept(draft, joiner()))
     assert (accepted.number, accepted.phase) == (2, "joining")
     assert [member.name for member in member_rules.members(clustered.view)] == ["a"]
@@ -270,7 +270,7 @@ def test_a_joining_member_is_in_no_list_until_it_has_joined(clustered: Documents
     assert [member.name for member in member_rules.members(clustered.view)] == ["a", "b"]
 
 
-def test_a_join_that_broke_off_is_found_by_the_key_of_its_server(clustered: Documents) -> None:
+def test_interrupted_join_is_found_by_fingerprint(clustered: Documents) -> None:
     assert clustered.do(lambda draft: member_rules.accept(draft, joiner())).number == 2
     assert member_rules.unfinished_joins(clustered.view, joiner().fingerprint) == [2]
     clustered.do(lambda draft: member_rules.set_phase(draft, 2, "member"))
@@ -283,25 +283,25 @@ def test_a_join_that_broke_off_is_found_by_the_key_of_its_server(clustered: Docu
         (joiner(name="a"), "cluster already has node with name a"),
         (joiner(address="192.0.2.1:8443"), "cluster already has node with address 192.0.2.1:8443"),
         (joiner(address=""), "node address must not be empty"),
-        (msgspec.structs.replace(joiner(), level=0), "level mismatch"),
+        (msgspec.structs.replace(joiner(), level=0), "schema version mismatch"),
     ],
 )
-def test_joiners_that_do_not_fit_are_refused(clustered: Documents, other: Member, words: str) -> None:
+def test_conflicting_or_invalid_joiner_is_rejected(clustered: Documents, other: Member, words: str) -> None:
     with pytest.raises(Invalid, match=f"^{words}"):
         clustered.do(lambda draft: member_rules.accept(draft, other))
 
 
 @pytest.mark.parametrize("version", [1, 3, 0])
-def test_a_certificate_that_nobody_could_read_later_lets_no_server_in(version: int) -> None:
+def test_joiner_with_unparsable_certificate_is_rejected(version: int) -> None:
     der = ssl.PEM_cert_to_DER_cert(OWN.certificate)
     check_certificate(der)
-    mark = b"\xa0\x03\x02\x01"  # the version, of which 2 stands for X.509 v3
+    mark = b"\xa0\x03\x02\x01"  # The version field, where 2 means X.509 v3.
     broken = der.replace(mark + b"\x02", mark + bytes([version]), 1) if version else der[:-30]
-    with pytest.raises(Invalid, match="^The certificate of the joining server cannot be read"):
+    with pytest.raises(Invalid, match="^Cannot parse the certificate of the joining server"):
         check_certificate(broken)
 
 
-def test_the_level_is_what_every_member_reported_at_its_own_start(clustered: Documents) -> None:
+def test_common_schema_version_follows_latest_member_starts(clustered: Documents) -> None:
     with pytest.MonkeyPatch.context() as newer:
         newer.setattr("lxdnode.node.members.rules.LEVEL", LEVEL + 1)
         clustered.do(lambda draft: member_rules.start(draft, 1, OWN, "0.2.0"))
@@ -322,7 +322,7 @@ def _start_of_a_program_that_reports_no_level(draft: Draft) -> None:
     draft.put(MEMBERS, "2", msgspec.structs.replace(old, incarnation=old.incarnation + 1, version="0.1.0"))
 
 
-def test_what_is_too_old_for_the_level_cannot_join(clustered: Documents) -> None:
+def test_joiner_with_old_schema_version_is_rejected(clustered: Documents) -> None:
     with pytest.MonkeyPatch.context() as newer:
         newer.setattr("lxdnode.node.members.rules.LEVEL", LEVEL + 1)
         clustered.do(lambda draft: member_rules.start(draft, 1, OWN, "0.2.0"))
@@ -330,18 +330,18 @@ def test_what_is_too_old_for_the_level_cannot_join(clustered: Documents) -> None
     clustered.do(lambda draft: member_rules.remove(draft, clustered.view.get(MEMBERS, "2") or joiner()))
     clustered.do(levels.raise_level)
     assert clustered.state.level == LEVEL + 1
-    with pytest.raises(Invalid, match="^level mismatch: cluster has 2, the joining server 1: install lxd-node 0.2.0"):
+    with pytest.raises(Invalid, match="^schema version mismatch: cluster has 2, .* server 1: install lxd-node 0.2.0"):
         clustered.do(lambda draft: member_rules.accept(draft, joiner()))
 
 
-def test_a_removed_members_number_is_never_used_again_and_its_name_is_free(clustered: Documents) -> None:
+def test_removed_member_name_is_reusable_but_number_is_not(clustered: Documents) -> None:
     clustered.do(lambda draft: member_rules.accept(draft, joiner()))
     clustered.do(lambda draft: member_rules.set_phase(draft, 2, "member"))
     clustered.do(lambda draft: member_rules.remove(draft, member_rules.named(draft, "b")))
     assert clustered.do(lambda draft: member_rules.accept(draft, joiner())).number == 3
 
 
-def test_renaming_a_member_follows_lxds_words(clustered: Documents) -> None:
+def test_member_rename_gives_lxd_errors(clustered: Documents) -> None:
     with pytest.raises(NodeError, match="expected to update one row, not 0"):
         clustered.do(lambda draft: member_rules.rename(draft, "x", "y"))
     with pytest.raises(AlreadyExists, match="^already exists$"):
@@ -350,6 +350,6 @@ def test_renaming_a_member_follows_lxds_words(clustered: Documents) -> None:
     assert member_rules.named(clustered.view, "z").number == 1
 
 
-def test_the_only_member_is_not_removed_without_force(clustered: Documents) -> None:
+def test_only_member_cannot_be_removed_without_force(clustered: Documents) -> None:
     with pytest.raises(NodeError, match="^node is the only node in the cluster$"):
         member_rules.check_removable(clustered.view)

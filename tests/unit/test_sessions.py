@@ -1,4 +1,4 @@
-"""The store of a member and the one beside it, over the death of the daemon."""
+"""Replacing a member's Raft store, and what happens to the previous store after a crash."""
 
 import errno
 from pathlib import Path
@@ -18,8 +18,8 @@ async def _dial(_member: int) -> trio.abc.Stream:
 
 
 @pytest.mark.parametrize("is_recovery", [True, False])
-async def test_the_store_before_a_recovery_outlives_a_crash(tmp_path: Path, is_recovery: bool) -> None:
-    """It came before the store had its name; one that a join has left behind goes."""
+async def test_pre_recovery_store_is_kept_after_crash(tmp_path: Path, is_recovery: bool) -> None:
+    """The crash precedes the renaming of the previous store. A store replaced by a join is deleted instead."""
     own = keypair.make()
     async with trio.open_nursery() as nursery:
         sessions = Sessions(tmp_path, nursery, _dial)
@@ -39,9 +39,9 @@ async def test_the_store_before_a_recovery_outlives_a_crash(tmp_path: Path, is_r
     assert not (tmp_path / "raft.new").exists()
 
 
-async def test_a_store_before_that_cannot_be_put_aside_does_not_end_the_next_daemon(tmp_path: Path) -> None:
+async def test_failure_to_archive_previous_store_does_not_prevent_startup(tmp_path: Path) -> None:
     own = keypair.make()
-    (tmp_path / f"{KEPT}2").touch()  # In the place of its directory.
+    (tmp_path / f"{KEPT}2").touch()  # A file blocks the archive directory.
     async with trio.open_nursery() as nursery:
         sessions = Sessions(tmp_path, nursery, _dial)
         await sessions.open(own, first=True)
@@ -55,8 +55,8 @@ async def test_a_store_before_that_cannot_be_put_aside_does_not_end_the_next_dae
     assert (log.identity.epoch, recovery.read(tmp_path / "raft.new").identity.epoch) == (2, 1)
 
 
-async def test_a_store_that_is_older_than_the_host_outlives_a_crash_in_a_leave(tmp_path: Path) -> None:
-    """Nothing else says what the containers were."""
+async def test_outdated_store_is_kept_after_crash_during_leave(tmp_path: Path) -> None:
+    """It is the only record of the containers' configuration."""
     own = keypair.make()
     async with trio.open_nursery() as nursery:
         sessions = Sessions(tmp_path, nursery, _dial)
@@ -70,7 +70,7 @@ async def test_a_store_that_is_older_than_the_host_outlives_a_crash_in_a_leave(t
     assert (tmp_path / f"{KEPT}1" / OLD).exists()
 
 
-async def test_a_store_that_could_not_be_written_gives_its_room_back(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_partial_store_is_removed_on_full_disk(tmp_path: Path, nursery: trio.Nursery) -> None:
     def make(target: Path) -> None:
         target.mkdir()
         (target / "snapshot.new").write_bytes(b"a part")

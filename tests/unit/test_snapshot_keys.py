@@ -31,7 +31,7 @@ def offsets(schedule: str, count: int, seed: str = "c1", start: datetime = MONDA
     return [time - times[0] for time in times[1:]]
 
 
-def test_a_list_is_due_at_the_times_of_all_its_entries() -> None:
+def test_schedule_list_is_due_at_all_its_entries() -> None:
     assert offsets("0 6,18 * * *, 0 12 ? * TUE,@startup", 4) == [6 * HOUR, 18 * HOUR, 30 * HOUR, 36 * HOUR]
     assert offsets("@never", 1) == offsets("@startup", 1) == [math.inf]
 
@@ -48,7 +48,7 @@ def test_a_list_is_due_at_the_times_of_all_its_entries() -> None:
         ("@annually", 365 * DAY),
     ],
 )
-def test_an_alias_has_its_period_and_a_time_per_container(alias: str, period: int) -> None:
+def test_schedule_alias_has_fixed_period_and_per_container_offset(alias: str, period: int) -> None:
     first, second = offsets(alias, 2)
     assert second - first == period
     assert offsets(alias, 1, seed="c2") != [first]
@@ -79,7 +79,7 @@ def test_daylight_saving_time_neither_skips_nor_doubles(monkeypatch: pytest.Monk
         ("expiry", "soon", "Invalid expiry expression"),
     ],
 )
-def test_an_invalid_value_is_refused(key: str, value: str, message: str) -> None:
+def test_invalid_value_is_rejected(key: str, value: str, message: str) -> None:
     with pytest.raises(InvalidKey, match=message):
         validate_config({f"snapshots.{key}": value})
 
@@ -99,5 +99,5 @@ def test_an_invalid_value_is_refused(key: str, value: str, message: str) -> None
         ("fixed", ["fixed", "fixed-0"], "fixed-1"),
     ],
 )
-def test_a_pattern_gives_an_unused_name(pattern: str, existing: list[str], name: str) -> None:
+def test_pattern_gives_unused_name(pattern: str, existing: list[str], name: str) -> None:
     assert snapshot_name(pattern, MONDAY, existing) == name

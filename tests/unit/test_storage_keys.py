@@ -1,4 +1,4 @@
-"""Which keys pools and volumes take, with LXD's words (spec/storage.md 2 and 5)."""
+"""Validation of pool and volume configuration keys, with LXD's error messages."""
 
 import pytest
 
@@ -24,7 +24,7 @@ from lxdnode.drivers.storage import keys
         ("lvm", {"lvm.use_thinpool": "no", "lvm.thinpool_name": "x"}, 'the key "lvm.use_thinpool" cannot be set'),
     ],
 )
-def test_a_pool_refuses_what_its_driver_does_not_take(driver: str, config: dict[str, str], words: str) -> None:
+def test_pool_rejects_keys_unsupported_by_driver(driver: str, config: dict[str, str], words: str) -> None:
     with pytest.raises(InvalidKey, match=words):
         keys.check_pool(driver, config)
 
@@ -39,18 +39,18 @@ def test_a_pool_refuses_what_its_driver_does_not_take(driver: str, config: dict[
         ("dir", {"volatile.idmap.last": "0"}, "Invalid id map: "),
     ],
 )  # fmt: skip
-def test_a_volume_refuses_what_its_driver_does_not_take(driver: str, config: dict[str, str], words: str) -> None:
+def test_volume_rejects_keys_unsupported_by_driver(driver: str, config: dict[str, str], words: str) -> None:
     with pytest.raises(InvalidKey, match=words):
         keys.check_volume(driver, config)
 
 
-def test_what_fits_passes() -> None:
+def test_valid_config_is_accepted() -> None:
     keys.check_pool("dir", {"source": "/x", "rsync.bwlimit": "10", "user.note": "x"})
     keys.check_pool("lvm", {"size": "10GB", "volume.size": "1GiB", "lvm.use_thinpool": "true"})
     keys.check_volume("lvm", {"size": "10GB", "block.filesystem": "xfs"})
 
 
-def test_only_some_keys_change_later() -> None:
+def test_some_keys_are_immutable() -> None:
     assert keys.fixed_pool_keys("dir", ["source", "rsync.bwlimit", "user.x"]) == ["source"]
     assert keys.fixed_volume_keys("dir", ["size", "user.x"]) == ["size"]
     assert keys.fixed_volume_keys("btrfs", ["size"]) == []
@@ -58,7 +58,7 @@ def test_only_some_keys_change_later() -> None:
     assert keys.fixed_volume_keys("lvm", ["block.mount_options", "block.filesystem"]) == ["block.filesystem"]
 
 
-def test_a_copy_keeps_what_the_target_knows() -> None:
+def test_copy_keeps_keys_supported_by_target_driver() -> None:
     config = {"size": "1GB", "block.filesystem": "xfs", "user.x": "y", "zfs.use_refquota": "true"}
     assert keys.fitting_volume_keys("btrfs", config) == {"size": "1GB"}
     assert keys.fitting_volume_keys("dir", config) == {}

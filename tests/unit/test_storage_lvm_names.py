@@ -1,4 +1,4 @@
-"""Names of logical volumes, and the way back."""
+"""Encoding and decoding of logical volume names."""
 
 import pytest
 
@@ -18,7 +18,7 @@ from lxdnode.drivers.storage.lvm.names import name_of, volume_of
         (Kind.CUSTOM, "größe+1_x", "custom_gr+c3+b6+c3+9fe+2b1_x"),
     ],
 )
-def test_a_name_leads_back_to_its_volume(kind: Kind, name: str, expected: str) -> None:
+def test_logical_volume_name_round_trips(kind: Kind, name: str, expected: str) -> None:
     volume = Volume(kind, name)
     assert name_of(volume) == expected
     assert volume_of(expected) == volume
@@ -27,5 +27,5 @@ def test_a_name_leads_back_to_its_volume(kind: Kind, name: str, expected: str) -
 @pytest.mark.parametrize(
     "name", ["LXDThinPool", "fresh_containers_a", "root", "lvol0_pmspare", "custom_a+ff", "images_a-b", "custom_+61"]
 )
-def test_what_is_no_volume_is_none(name: str) -> None:
+def test_foreign_logical_volume_name_is_not_decoded(name: str) -> None:
     assert volume_of(name) is None

@@ -1,4 +1,4 @@
-"""What may change of a pool on LVM that is there: the names of its group and of its thin pool."""
+"""Renaming the volume group or thin pool of an existing LVM pool."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from lxdnode.raft.state import State
 
 
 def changed(own: dict[str, str], *, config: dict[str, str] | None = None, **new: str) -> Pool:
-    """A pool of one server after a change of some keys."""
+    """Return a single-member pool after updating the given keys."""
     draft, part = Draft(State()), Part(state="created", config=own)
     pool = Pool(name="p", driver="lvm", phase="created", config=config or {}, parts={"1": part})
     draft.put(POOLS, "id", pool)
@@ -21,7 +21,7 @@ def changed(own: dict[str, str], *, config: dict[str, str] | None = None, **new:
     return found
 
 
-def test_a_group_gets_another_name_and_is_the_source_by_that() -> None:
+def test_volume_group_rename_updates_source_if_it_named_group() -> None:
     pool = changed({"source": "vg0", "lvm.vg_name": "vg0"}, lvm_vg_name="vg1")
     assert pool.whole(1) == {"source": "vg1", "lvm.vg_name": "vg1"}
     assert pool.config == {} and pool.version == 2
@@ -29,7 +29,7 @@ def test_a_group_gets_another_name_and_is_the_source_by_that() -> None:
     assert pool.whole(1) == {"source": "/x/p.img", "lvm.vg_name": "q", "size": "1GiB"}
 
 
-def test_only_a_thin_pool_that_there_is_gets_another_name() -> None:
+def test_thin_pool_rename_requires_thin_provisioning() -> None:
     own = {"source": "vg0", "lvm.vg_name": "vg0"}
     assert changed(own, lvm_thinpool_name="t").config == {"lvm.thinpool_name": "t"}
     with pytest.raises(NodeError, match='"p" does not use thin pools'):

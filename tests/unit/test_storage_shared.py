@@ -1,5 +1,4 @@
-"""What a pool stands on that all members share, when the cluster loses its quorum while the pool is made. Ceph itself
-is left out: tests/cluster/test_ceph.py has it."""
+"""Creation, activation and deletion of shared pools under quorum loss and races, with a fake Ceph driver."""
 
 from functools import partial
 from pathlib import Path
@@ -25,7 +24,7 @@ POOL = Pool(name="p", driver="ceph")
 
 @pytest.fixture
 def removed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The names of the pools whose OSD pools were removed."""
+    """The names of the storage pools whose OSD pools were deleted."""
     found: list[str] = []
 
     async def create(pool: Ceph) -> dict[str, str]:
@@ -41,7 +40,7 @@ def removed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return found
 
 
-async def test_an_osd_pool_stays_when_its_storage_pool_may_still_come_to_be(
+async def test_osd_pool_is_kept_when_creation_outcome_is_unknown(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, removed: list[str]
 ) -> None:
     cluster = Cluster(tmp_path, nursery)
@@ -50,7 +49,7 @@ async def test_an_osd_pool_stays_when_its_storage_pool_may_still_come_to_be(
     assert leader is not None
     me = leader.identity.member
     node: Any = SimpleNamespace(store=Store(leader, me), log=leader, member=me, directory=tmp_path)
-    shared = Shared(node, pools=None)  # type: ignore[arg-type]  # It asks for none that is not there yet.
+    shared = Shared(node, pools=None)  # type: ignore[arg-type]  # Not used when creating a pool.
 
     async def create(error: Exception | None = None) -> None:
         async with shared.made(POOL) as made:
@@ -74,10 +73,10 @@ async def test_an_osd_pool_stays_when_its_storage_pool_may_still_come_to_be(
     await within(10, lambda: node.store.view().find(KIND, "p") is not None)
 
 
-async def test_nothing_is_removed_in_the_background_while_volumes_are_brought_into_use(
+async def test_volume_activation_holds_pool_lock(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What was removed in between would be mounted, or get its directory again."""
+    """Otherwise a volume deleted in the background could be mounted, or have its directory recreated."""
     done: list[str] = []
 
     async def make_ready(pool: Ceph, volume: str) -> None:
@@ -96,10 +95,10 @@ async def test_nothing_is_removed_in_the_background_while_volumes_are_brought_in
 
 
 @pytest.mark.parametrize(("name", "place", "gone"), [("p", "p", []), ("p", "q", []), ("q", "p", []), ("q", "q", ["p"])])
-async def test_a_deletion_that_ends_late_spares_what_the_next_pool_stands_on(
+async def test_late_deletion_spares_osd_pool_reused_by_new_pool(
     tmp_path: Path, nursery: trio.Nursery, removed: list[str], name: str, place: str, gone: list[str]
 ) -> None:
-    """Its member was cut off before it heard that the deletion is committed, and the others have made a pool since."""
+    """The member was partitioned before it learned of the commit, and the others have since created a pool."""
     cluster = Cluster(tmp_path, nursery)
     await cluster.found(1)
     assert cluster.leader is not None

@@ -1,7 +1,7 @@
-"""Which datasets a pool on ZFS takes and leaves, when a daemon was killed in between too.
+"""Claiming and releasing the datasets of a ZFS pool, including after a daemon crash.
 
-A script plays the tool `zfs`, with directories as datasets and files in them as properties: few kernels have the real
-one. tests/cluster/test_zfs.py is for those."""
+Few kernels have ZFS, so a script fakes `zfs`, with directories as datasets and files as properties.
+"""
 
 import shutil
 import sys
@@ -43,7 +43,7 @@ DIRECTORIES = ["containers", "custom", "custom-snapshots", "images", "snapshots"
 
 @pytest.fixture
 def tank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A zpool that is there."""
+    """An existing fake zpool."""
     tool = tmp_path / "bin/zfs"
     tool.parent.mkdir()
     tool.write_text(_TOOL.format(python=sys.executable, top=tmp_path))
@@ -62,7 +62,7 @@ def below(dataset: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("source", ["tank", "tank/a"])
-async def test_what_a_daemon_that_was_killed_has_left_out_is_made_by_the_next(tank: Path, source: str) -> None:
+async def test_interrupted_creation_is_completed(tank: Path, source: str) -> None:
     await place(tank, "p1", source).take()
     for directory in DIRECTORIES[1:]:
         shutil.rmtree(tank.parent / source / directory)
@@ -70,7 +70,7 @@ async def test_what_a_daemon_that_was_killed_has_left_out_is_made_by_the_next(ta
     assert below(tank.parent / source) == DIRECTORIES
 
 
-async def test_a_pool_goes_whose_removal_was_broken_off(tank: Path) -> None:
+async def test_interrupted_deletion_is_completed(tank: Path) -> None:
     await place(tank, "p1", "tank").take()
     shutil.rmtree(tank / "containers")
     await place(tank, "p1", "tank").release()
@@ -78,7 +78,7 @@ async def test_a_pool_goes_whose_removal_was_broken_off(tank: Path) -> None:
     await place(tank, "p2", "tank").take()
 
 
-async def test_no_pool_lies_in_another_and_goes_with_it(tank: Path) -> None:
+async def test_pool_cannot_be_nested_in_another_pool(tank: Path) -> None:
     await place(tank, "p1", "tank/a").take()
     with pytest.raises(DriverError, match='already uses ZFS dataset "tank/a" for pool'):
         await place(tank, "p2", "tank/a/deep/er").take()

@@ -1,4 +1,4 @@
-"""Writes of the node that are repeated: what may have been done already is never done again."""
+"""Retries and rollbacks of transactions with an unknown outcome: nothing may be applied twice."""
 
 import re
 from collections.abc import Awaitable, Callable
@@ -25,7 +25,7 @@ KEPT = 20
 
 @pytest.fixture
 async def store(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> Store:
-    """Of one member, whose log knows the answers of its last 20 indexes."""
+    """A single-member store that remembers the results of its last 20 indexes."""
     monkeypatch.setattr(state, "ANSWERS_KEPT", KEPT)
     log = Log.create(tmp_path / "raft", cluster="c", initial=change(None, member_put(1, voter=True)))
     await nursery.start(log.run)
@@ -33,7 +33,7 @@ async def store(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.Monke
 
 
 async def _raise(store: Store, transaction: str | None = None, undo: Undo | None = None) -> None:
-    """One more: to do it twice shows."""
+    """Increment a counter, which reveals a duplicate commit."""
 
     def rule(draft: Draft) -> None:
         found = draft.get(PROFILES, "counter")
@@ -47,7 +47,7 @@ def _count(found: Profile | None) -> int:
 
 
 async def _raise_unheard(store: Store, monkeypatch: pytest.MonkeyPatch) -> str:
-    """It is done, and its answer is lost. The id that the client is told."""
+    """Commit an increment but lose its result. Return the transaction ID from the error."""
     commit = store.log.commit
 
     async def lost(transaction: Transaction, timeout: float = 5.0) -> Outcome:
@@ -67,25 +67,23 @@ def _id_in(unknown: Unavailable) -> str:
     return found[1]
 
 
-async def test_a_change_is_repeated_at_once_and_done_once(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_immediate_retry_is_deduplicated(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     id = await _raise_unheard(store, monkeypatch)
     with pytest.raises(AlreadyDone):
         await _raise(store, id)
     assert _count(store.view().get(PROFILES, "counter")) == 1
 
 
-async def test_a_change_is_repeated_when_nobody_knows_any_more_and_refused(
-    store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_retry_after_dedup_window_is_rejected(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     id = await _raise_unheard(store, monkeypatch)
     for _ in range(KEPT + 1):
         await _raise(store)
-    with pytest.raises(Invalid, match="cannot be told any more"):
+    with pytest.raises(Invalid, match="too old to determine"):
         await _raise(store, id)
     assert _count(store.view().get(PROFILES, "counter")) == KEPT + 2
 
 
-async def test_who_repeats_a_change_that_may_be_done_later_is_not_told_that_nothing_was_changed(
+async def test_retry_of_pending_transaction_reports_unknown_outcome(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = Cluster(tmp_path, nursery)
@@ -95,7 +93,7 @@ async def test_who_repeats_a_change_that_may_be_done_later_is_not_told_that_noth
     others = [number for number in cluster.logs if number != leader.identity.member]
     store = Store(leader, leader.identity.member)
     with monkeypatch.context() as patch, pytest.raises(Unavailable) as unknown:
-        for number in others:  # their power fails: the links are silent, not closed
+        for number in others:  # As in a power loss: the connections go silent without closing.
             patch.setattr(cluster.logs[number]._transport, "_receive", lambda member, messages: None)
         await _raise(store)
     id = _id_in(unknown.value)
@@ -111,9 +109,9 @@ async def test_who_repeats_a_change_that_may_be_done_later_is_not_told_that_noth
 
 
 async def _work(store: Store) -> list[str]:
-    """Work on the host that stands or falls with a change; what was taken back of it."""
+    """Commit a transaction with an associated rollback step, and return the steps that were rolled back."""
     taken_back: list[str] = []
-    with trio.move_on_after(1):  # Then the daemon ends.
+    with trio.move_on_after(1):  # Simulates a daemon shutdown.
         async with Undo() as undo:
             undo.add("the work", taken_back.append, "work")
             await _raise(store, undo=undo)
@@ -121,7 +119,7 @@ async def _work(store: Store) -> list[str]:
 
 
 @pytest.mark.parametrize("ends", [False, True], ids=["goes-on", "ends"])
-async def test_work_for_a_change_that_may_have_been_made_is_not_taken_back(
+async def test_host_work_is_not_rolled_back_when_outcome_is_unknown(
     store: Store, monkeypatch: pytest.MonkeyPatch, ends: bool
 ) -> None:
     commit = store.log.commit
@@ -139,10 +137,10 @@ async def test_work_for_a_change_that_may_have_been_made_is_not_taken_back(
 
 
 @pytest.mark.parametrize("meanwhile", ["forgotten", "superseded"])
-async def test_work_is_not_taken_back_when_its_change_was_made_and_nobody_says_so_any_more(
+async def test_host_work_is_not_rolled_back_when_result_is_unavailable(
     store: Store, monkeypatch: pytest.MonkeyPatch, meanwhile: str
 ) -> None:
-    """This server was away for so long that the log does not remember the change, or is in the cluster no more."""
+    """The result has left the deduplication window, or the server is no longer in the cluster."""
     commit = store.log.commit
 
     async def lost_once(transaction: Transaction, timeout: float = 5.0) -> Outcome:
@@ -160,7 +158,7 @@ async def test_work_is_not_taken_back_when_its_change_was_made_and_nobody_says_s
 
 
 @pytest.mark.parametrize("others", [0, 1], ids=["untouched", "changed-by-others"])
-async def test_a_change_that_was_not_made_and_is_too_old_is_made_anew(
+async def test_expired_uncommitted_transaction_is_run_again(
     store: Store, monkeypatch: pytest.MonkeyPatch, others: int
 ) -> None:
     commit = store.log.commit
@@ -178,7 +176,7 @@ async def test_a_change_that_was_not_made_and_is_too_old_is_made_anew(
     assert _count(store.view().get(PROFILES, "counter")) == others + 1
 
 
-async def test_a_change_that_was_made_and_forgotten_is_not_made_again_when_others_have_undone_it(
+async def test_expired_committed_transaction_is_not_repeated_after_revert(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     commit = store.log.commit
@@ -197,7 +195,9 @@ async def test_a_change_that_was_made_and_forgotten_is_not_made_again_when_other
     assert len(store.log.state.group("receipts", "1")) == 1
 
 
-async def test_work_for_a_change_that_was_refused_is_taken_back(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_host_work_is_rolled_back_when_transaction_is_rejected(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def refuse(transaction: Transaction, timeout: float = 5.0) -> Outcome:
         raise NotProposed((2, 3))
 
@@ -206,7 +206,7 @@ async def test_work_for_a_change_that_was_refused_is_taken_back(store: Store, mo
         await _work(store)
 
 
-async def test_a_change_that_was_in_doubt_ends_at_a_conflict_also_when_the_leader_is_gone_again(
+async def test_in_doubt_transaction_stops_at_conflict_despite_leader_loss(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     commit = store.log.commit
@@ -224,13 +224,13 @@ async def test_a_change_that_was_in_doubt_ends_at_a_conflict_also_when_the_leade
 
     await _raise(store)
     monkeypatch.setattr(store.log, "commit", late)
-    with pytest.raises(Unavailable, match="in doubt"):
+    with pytest.raises(Unavailable, match="conflicting changes were made"):
         await store.transact(lambda draft: draft.delete(PROFILES, "counter"), author="", request="", waits=True)
     assert _count(store.view().get(PROFILES, "counter")) == 2
 
 
-async def test_a_repeat_that_meets_the_first_on_its_way_gets_no_answer_that_was_never_stored(store: Store) -> None:
-    """Each run of a rule that creates something gives it another id."""
+async def test_concurrent_retry_returns_only_committed_result(store: Store) -> None:
+    """Each run of a creating transaction function generates a different ID."""
     transaction, answers = store.new_id(), list[str]()
 
     def create(draft: Draft) -> str:
@@ -248,7 +248,7 @@ async def test_a_repeat_that_meets_the_first_on_its_way_gets_no_answer_that_was_
     assert answers == [id for id, _profile in store.view().all(PROFILES)]
 
 
-async def test_a_repeat_is_not_refused_for_what_the_first_has_done_after_a_conflict(
+async def test_retry_after_conflict_detects_that_original_committed(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transaction, commit = store.new_id(), store.log.commit

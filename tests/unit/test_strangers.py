@@ -1,4 +1,4 @@
-"""What a stranger on the network can cost: places, time and memory that belong to everybody."""
+"""Limits on the connections, CPU time and memory that untrusted network clients can consume."""
 
 import gc
 import os
@@ -40,7 +40,7 @@ from tests.harness.key_updates import KeyUpdates
 from tests.harness.loops import heap_apart, loop_runs
 
 QUICK = 0.02
-"""Seconds of the loop that no request of a stranger may take; one that is refused takes a hundredth of it."""
+"""Maximum event loop time in seconds for an untrusted request. A rejection takes about 1% of this."""
 
 
 @route("POST", "/upload")
@@ -58,12 +58,12 @@ ROUTES = routes_of(upload=count_bytes, guest=read_body)
 
 
 async def begin(client: Client, path: str, length: int = 10) -> None:
-    """Sends a head and the first byte of a body."""
+    """Send the request headers and the first byte of the body."""
     head = h11.Request(method="POST", target=path, headers=[("host", "l"), ("content-length", str(length))])
     await client.send(head, h11.Data(data=b"{"))
 
 
-async def test_slow_uploads_hold_up_nobody(tmp_path: Path) -> None:
+async def test_slow_uploads_do_not_block_other_requests(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         slow = [await site.connect() for _ in range(40)]
         for client in slow:
@@ -74,7 +74,7 @@ async def test_slow_uploads_hold_up_nobody(tmp_path: Path) -> None:
             assert (await slow[0].answer()).metadata == 10
 
 
-async def test_strangers_with_slow_bodies_hold_up_no_other_stranger(tmp_path: Path) -> None:
+async def test_slow_untrusted_bodies_do_not_block_other_untrusted_clients(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         for _ in range(12):
             await begin(await site.dial(), "/guest")
@@ -82,7 +82,7 @@ async def test_strangers_with_slow_bodies_hold_up_no_other_stranger(tmp_path: Pa
             assert (await (await site.dial()).ask("POST", "/guest", {})).status == 200
 
 
-async def test_a_body_that_drips_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_trickled_body_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request, "BODY_TIMEOUT", 0.5)
     async with alone(tmp_path, ROUTES) as site:
         client = await site.dial()
@@ -101,7 +101,7 @@ async def test_a_body_that_drips_is_given_up(tmp_path: Path, monkeypatch: pytest
         assert (answer.status, answer.json["error"]) == (400, "The body was not complete after 0.5 s")
 
 
-async def test_a_stranger_sends_no_large_body(tmp_path: Path) -> None:
+async def test_large_untrusted_body_is_rejected(tmp_path: Path) -> None:
     async with alone(tmp_path, ROUTES) as site:
         answer = await (await site.dial()).ask("POST", "/guest", b" " * 300_000)
         assert answer.status == 413
@@ -136,7 +136,7 @@ FRAME = b"\x81\x85\x00\x00\x00\x00hello"
         (b"GET /1.0/operations/none/websocket", UPGRADE + KEY + b"\r\n" + FRAME, 400),
     ],
 )
-async def test_odd_requests_are_answered_and_make_no_noise(
+async def test_malformed_requests_are_answered_without_error_logs(
     tmp_path: Path, line: bytes, headers: bytes, status: int
 ) -> None:
     async with alone(tmp_path) as site:
@@ -149,7 +149,7 @@ async def test_odd_requests_are_answered_and_make_no_noise(
         assert not [entry for entry in logged if entry["log_level"] == "error"]
 
 
-async def test_a_message_that_comes_with_the_request_for_a_websocket_is_read(tmp_path: Path) -> None:
+async def test_websocket_frame_sent_with_upgrade_request_is_read(tmp_path: Path) -> None:
     async def echo(call: Call) -> None:
         await call.socket.accept()
         await call.socket.send(await call.socket.receive())
@@ -164,7 +164,7 @@ async def test_a_message_that_comes_with_the_request_for_a_websocket_is_read(tmp
                 data += await client.stream.receive_some(65536)
 
 
-async def test_what_is_no_websocket_message_ends_the_connection_in_silence(tmp_path: Path) -> None:
+async def test_invalid_websocket_frame_closes_connection_without_error_logs(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         with structlog.testing.capture_logs() as logged, trio.fail_after(5):
             client = await site.connect()
@@ -188,7 +188,7 @@ OBJECT = {"fingerprint": "0" * 64, "properties": {"os": "busybox", "a.b": "c"}, 
         "'" * 60_000,
     ],
 )
-def test_no_filter_holds_the_loop(text: str) -> None:
+def test_expensive_filter_does_not_block_event_loop(text: str) -> None:
     def apply() -> None:
         try:
             matches = parse(text)
@@ -196,12 +196,12 @@ def test_no_filter_holds_the_loop(text: str) -> None:
             return
         assert not any(matches(OBJECT) for _ in range(50))
 
-    # The best of several: on a busy machine the same work takes more of the processor now and then.
+    # Take the best of several runs, because CPU time varies on a loaded machine.
     assert min(timeit.repeat(apply, timer=time.process_time, number=1)) < QUICK
 
 
-async def test_a_filter_of_a_thousand_images_does_not_hold_the_loop(tmp_path: Path) -> None:
-    """Each request had held it for 0.3 s, and those of eight strangers run at the same moment."""
+async def test_filtering_1000_images_does_not_block_event_loop(tmp_path: Path) -> None:
+    """Regression: each request blocked the loop for 0.3 s, and eight untrusted requests can run at once."""
     image = Image(size=1, architecture="x86_64", public=True, properties={"os": "busybox"})
     wanted = quote(" or ".join(["properties.os eq debian"] * 32))
     async with alone(tmp_path, declared(images)) as site:
@@ -218,7 +218,7 @@ async def test_a_filter_of_a_thousand_images_does_not_hold_the_loop(tmp_path: Pa
             assert (await stranger.ask("GET", f"/1.0/images?filter={wanted}")).metadata == []
 
 
-async def test_a_query_of_ten_thousand_fields_is_refused(tmp_path: Path) -> None:
+async def test_query_with_too_many_parameters_is_rejected(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         answer = await site.ask("GET", "/1.0/certificates?" + "a=1&" * 10_000)
         assert (answer.status, answer.json["error"]) == (400, "The request has more than 100 parameters")
@@ -230,13 +230,13 @@ def alive(kind: type) -> int:
 
 @pytest.fixture
 def young() -> Iterator[None]:
-    """`alive` neither counts nor goes through what earlier tests have left."""
+    """Hide the objects left by earlier tests from `alive`."""
     with heap_apart():
         yield
 
 
 async def connect_silently(site: Site) -> socket.socket:
-    """A TCP connection to the TLS port that says nothing."""
+    """Open a TCP connection to the TLS port without sending anything."""
     host, _, port = min(site.network.addresses).rpartition(":")
     client = socket.create_connection((host, int(port)))
     client.setblocking(False)
@@ -244,10 +244,10 @@ async def connect_silently(site: Site) -> socket.socket:
 
 
 @pytest.mark.usefixtures("young")
-async def test_who_hangs_up_or_speaks_no_tls_leaves_nothing_in_memory(tmp_path: Path) -> None:
+async def test_failed_handshakes_are_freed_without_gc(tmp_path: Path) -> None:
     async with alone(tmp_path) as site:
         gc.collect()
-        gc.disable()  # What waits for a search is lost once the daemon has set its objects apart.
+        gc.disable()  # Reference cycles would leak once the daemon has frozen its objects.
         try:
             clients = [await connect_silently(site) for _ in range(50)]
             with trio.fail_after(10):
@@ -264,11 +264,11 @@ async def test_who_hangs_up_or_speaks_no_tls_leaves_nothing_in_memory(tmp_path: 
             gc.enable()
 
 
-async def test_strangers_who_stay_make_room_for_new_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oldest_untrusted_connections_are_evicted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("lxdnode.api.access.MOST_STRANGERS", 10)
     async with alone(tmp_path) as site:
         member = await site.dial(site.node.own)
-        await member.ask("GET", "/1.0")  # Now the other side knows as well who it is.
+        await member.ask("GET", "/1.0")  # Now the server has identified the client too.
         silent = [await connect_silently(site) for _ in range(30)]
         with trio.fail_after(10):
             for client in silent[:20]:
@@ -280,8 +280,8 @@ async def test_strangers_who_stay_make_room_for_new_ones(tmp_path: Path, monkeyp
             client.close()
 
 
-async def test_who_was_given_a_secret_makes_room_for_nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As a server that fetches a container for hours, and who has logged in by an identity server."""
+async def test_connection_with_operation_secret_is_not_evicted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For example a server that spends hours copying a container, or a client logged in through Candid."""
     monkeypatch.setattr("lxdnode.api.access.MOST_STRANGERS", 10)
     sockets, root = Sockets(("0",)), Caller(peer=Peer(kind="unix"), author="unix:0")
 
@@ -305,11 +305,11 @@ async def test_who_was_given_a_secret_makes_room_for_nobody(tmp_path: Path, monk
 
 
 CRUMBS = b"1\r\n \r\n" * 40_000
-"""What one read may bring of a body."""
+"""As many one-byte chunks as a single read can return."""
 
 
 @pytest.mark.parametrize(("path", "trusted"), [("/guest", False), ("/1.0/profiles", False), ("/upload", True)])
-async def test_a_body_in_crumbs_does_not_hold_the_loop(tmp_path: Path, path: str, trusted: bool) -> None:
+async def test_body_of_tiny_chunks_does_not_block_event_loop(tmp_path: Path, path: str, trusted: bool) -> None:
     async with alone(tmp_path, ROUTES) as site:
         client = await (site.connect() if trusted else site.dial())
         head = f"POST {path} HTTP/1.1\r\nhost: l\r\ntransfer-encoding: chunked\r\n\r\n".encode()
@@ -320,7 +320,7 @@ async def test_a_body_in_crumbs_does_not_hold_the_loop(tmp_path: Path, path: str
 
 
 @pytest.mark.parametrize("form", ["2001:db8::{}", "::ffff:192.0.2.{}", "192.0.2.{}"])
-async def test_a_network_of_ipv6_is_one_stranger(form: str) -> None:
+async def test_ipv6_prefix_counts_as_one_untrusted_client(form: str) -> None:
     slots, done = Slots(), trio.Event()
 
     async def work(host: str) -> None:
@@ -334,22 +334,22 @@ async def test_a_network_of_ipv6_is_one_stranger(form: str) -> None:
         with trio.move_on_after(0.1) as scope:
             async with slots.take(Caller(peer=Peer(kind="tls", address="[2001:db8:1::1]:1"))):
                 pass
-        assert scope.cancelled_caught == ("db8" not in form)  # all places are taken
+        assert scope.cancelled_caught == ("db8" not in form)  # Distinct IPv4 hosts take all slots.
         done.set()
 
 
-async def test_a_chain_of_certificates_is_not_looked_through(tmp_path: Path) -> None:
-    """Two threads compute all handshakes, those of members included."""
+async def test_client_certificate_chain_is_not_verified(tmp_path: Path) -> None:
+    """Two threads perform all handshakes, including those of members."""
     pair = dear_chain()
     async with alone(tmp_path) as site:
         began = time.process_time()
         answer = await (await site.dial(pair)).ask("GET", "/1.0")
         assert answer.status == 200
-        assert time.process_time() - began < 0.4  # it had been more than a second
+        assert time.process_time() - began < 0.4  # Verification took over a second.
 
 
-async def test_who_sends_nothing_but_new_keys_is_hung_up_on(tmp_path: Path) -> None:
-    """250 KB of them had held the loop for a quarter of a second, from each connection of a stranger."""
+async def test_tls_key_update_flood_is_disconnected(tmp_path: Path) -> None:
+    """Regression: 250 KB of KeyUpdate records blocked the loop for 0.25 s per untrusted connection."""
     async with alone(tmp_path) as site:
         stranger = cast(trio.SSLStream[trio.SocketStream], (await site.dial()).stream)
         updates = KeyUpdates(site.node.directory / "client.keys")
@@ -361,8 +361,8 @@ async def test_who_sends_nothing_but_new_keys_is_hung_up_on(tmp_path: Path) -> N
                     assert not await stranger.receive_some()
 
 
-async def test_a_download_that_nobody_reads_holds_little(tmp_path: Path) -> None:
-    """Strangers may have 512 of them, of any public image: they had taken more than a gigabyte."""
+async def test_unread_download_uses_little_memory(tmp_path: Path) -> None:
+    """Regression: the 512 allowed untrusted downloads of a public image used more than a gigabyte."""
     image, count = tmp_path / "image", 10
     image.touch()
     os.truncate(image, 50 * 2**20)

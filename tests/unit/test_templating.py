@@ -1,4 +1,4 @@
-"""The language of templates: what LXD 5.0.2 makes of the same texts (tests/compat/oracle), and what is refused."""
+"""The image template language: output identical to LXD 5.0.2, errors and resource limits."""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -80,7 +80,7 @@ VARIABLES = {
         ("{% autoescape off %}<{% endautoescape %}", "<"),
     ],
 )
-def test_a_text_is_rendered_as_lxd_does(text: str, expected: str) -> None:
+def test_rendering_matches_lxd(text: str, expected: str) -> None:
     assert render(text, VARIABLES) == expected
 
 
@@ -105,7 +105,7 @@ def test_a_text_is_rendered_as_lxd_does(text: str, expected: str) -> None:
         ("{% verbatim %}", "is not closed"),
     ],
 )
-def test_what_is_wrong_is_refused(text: str, words: str) -> None:
+def test_invalid_template_is_rejected(text: str, words: str) -> None:
     with pytest.raises(TemplateError, match=words):
         render(text, VARIABLES)
 
@@ -133,14 +133,15 @@ def test_what_is_wrong_is_refused(text: str, words: str) -> None:
         "{% for a in map %}" * 11 + "x" + "{% endfor %}" * 11,
         "{% for a in 'abcdefghij' %}" * 4 + "0123456789" * 20 + "{% endfor %}" * 4,
         "{% for a in '" + "x" * 90000 + "' %}{% if '" + "y" * 800000 + "'|upper == '' %}{% endif %}{% endfor %}",
-        "{{ " + "'a'" * 40,  # Forms that match in more than one way take years to find that they do not.
+        "{{ " + "'a'" * 40,  # An ambiguous pattern would backtrack exponentially.
         "{#" * 500000,
         '{{ "' * 250000,
-        "{{ a" + "+a" * 480000 + " }}",  # To take it apart took half a minute.
-        pytest.param("{% if 0 %}{% firstof " + "''" * 500000 + " %}{% endif %}", id="texts"),  # That took 380 MB.
+        "{{ a" + "+a" * 480000 + " }}",  # Regression: parsing took 30 seconds.
+        # Regression: took 380 MB.
+        pytest.param("{% if 0 %}{% firstof " + "''" * 500000 + " %}{% endif %}", id="texts"),
     ],
 )
-def test_no_text_reaches_python_or_takes_more_than_its_share(text: str) -> None:
+def test_template_cannot_escape_to_python_or_exceed_limits(text: str) -> None:
     with pytest.raises(TemplateError):
         render(text, VARIABLES)
     assert render("{{ '" + "<" * 500000 + "'|striptags|length }}", VARIABLES) == "500000"
@@ -148,24 +149,24 @@ def test_no_text_reaches_python_or_takes_more_than_its_share(text: str) -> None:
 
 
 @pytest.mark.parametrize("value", ["holder", "holder.long|split:'z'"])
-def test_a_long_text_counts_also_in_a_map_or_a_list(value: str) -> None:
-    """It counted as one element: a template took minutes, and nobody could stop or delete its container meanwhile."""
+def test_long_string_in_map_or_list_counts_toward_step_limit(value: str) -> None:
+    """Regression: it counted as one element, so rendering took minutes and blocked stopping or deleting the container."""
     text = f"{{% set x = {value} %}}{{% for a in 'x'|ljust:200 %}}{{{{ x|wordcount }}}}{{% endfor %}}"
     with pytest.raises(TemplateError, match="steps"):
         render(text, {"holder": {"long": "ab " * 300_000}})
 
 
-def test_work_that_no_step_counts_ends_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such as to take a megabyte of empty lines off a key: each template of a container could take minutes."""
+def test_time_limit_covers_work_outside_step_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For example, stripping a megabyte of newlines from a config value could take minutes per template."""
     monkeypatch.setattr(metadata, "_SECONDS", 0.1, raising=False)
     (tmp_path / "metadata.yaml").write_text("templates: {/made: {when: [start], template: evil}}")
     metadata.write_template(tmp_path, "evil", b"{% for a in 'x'|ljust:500 %}{{ config_get('user.a') }}{% endfor %}")
     context = metadata.Context({}, {"user.a": "\n" * 1_000_000}, {})
-    with Root(tmp_path, ()) as root, pytest.raises(DriverError, match="compute for too long"):
+    with Root(tmp_path, ()) as root, pytest.raises(DriverError, match="exceeded the CPU time limit"):
         metadata.render_templates(tmp_path, root, ["start"], context)
 
 
-def test_a_number_without_end_is_the_fault_of_its_template(tmp_path: Path) -> None:
+def test_infinite_number_is_a_template_error(tmp_path: Path) -> None:
     (tmp_path / "metadata.yaml").write_text("templates: {/made: {when: [start], template: odd}}")
     metadata.write_template(tmp_path, "odd", b"{% with self=1 %}{{ '1.0e999'|integer }}{% endwith %}")
     with Root(tmp_path, ()) as root, pytest.raises(DriverError, match="infinity"):
@@ -173,7 +174,7 @@ def test_a_number_without_end_is_the_fault_of_its_template(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(("text", "expected"), templates.CASES.items(), ids=range(len(templates.CASES)))
-def test_output_equals_the_recorded_output_of_lxd(tmp_path: Path, text: str, expected: str) -> None:
+def test_output_matches_recorded_lxd_output(tmp_path: Path, text: str, expected: str) -> None:
     (tmp_path / "metadata.yaml").write_bytes(templates.metadata(1))
     metadata.write_template(tmp_path, "0.tpl", text.encode())
     with Root(tmp_path, ()) as root:
@@ -194,14 +195,14 @@ def test_output_equals_the_recorded_output_of_lxd(tmp_path: Path, text: str, exp
         ("\n\n{% widthratio 1 0 1 %}", 3),
     ],
 )
-def test_an_error_names_the_template_and_the_line(tmp_path: Path, text: str, line: int) -> None:
+def test_error_names_template_and_line(tmp_path: Path, text: str, line: int) -> None:
     (tmp_path / "metadata.yaml").write_bytes(templates.metadata(1))
     metadata.write_template(tmp_path, "0.tpl", text.encode())
     with Root(tmp_path, ()) as root, pytest.raises(DriverError, match=rf"Template 0\.tpl .*: line {line}: "):
         metadata.render_templates(tmp_path, root, ["create"], templates.CONTEXT)
 
 
-def test_bytes_that_are_not_utf8_are_copied(tmp_path: Path) -> None:
+def test_non_utf8_bytes_are_preserved(tmp_path: Path) -> None:
     (tmp_path / "metadata.yaml").write_bytes(templates.metadata(1))
     metadata.write_template(tmp_path, "0.tpl", b"caf\xe9 {{ '\xe9'|urlencode }}")
     with Root(tmp_path, ()) as root:
@@ -209,7 +210,7 @@ def test_bytes_that_are_not_utf8_are_copied(tmp_path: Path) -> None:
     assert (tmp_path / "out/0").read_bytes() == b"caf\xe9 %E9"
 
 
-def test_date_formats_a_time_with_a_go_layout() -> None:
+def test_date_filter_uses_go_layout() -> None:
     variables = {"when": datetime(2021, 11, 3, 4, 5, 6, 120000, tzinfo=UTC)}
     assert render("{{ when|date:'2006-01-02_15-04-05.999' }}", variables) == "2021-11-03_04-05-06.12"
 

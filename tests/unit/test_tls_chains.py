@@ -1,4 +1,7 @@
-"""Certificates whose keys are dear to unpack: two threads compute all handshakes, and a member that dials has none."""
+"""Certificate chains that are expensive to parse or verify.
+
+Only two threads perform all incoming handshakes, and outgoing ones run on the event loop.
+"""
 
 import socket
 import time
@@ -22,11 +25,11 @@ from lxdnode.node.wire.fingerprint import fingerprint_of
 from lxdnode.node.wire.tls import TLSStream
 
 CHEAP = 0.1
-"""Seconds of the processor; each of these had taken a quarter of a second or more."""
+"""CPU time limit in seconds. Without the protection, each case takes at least 0.25 s."""
 VERSIONS = pytest.mark.parametrize("version", [SSL.TLS1_2_VERSION, SSL.TLS1_3_VERSION], ids=["1.2", "1.3"])
 STRANGER = keypair.make()
 AUTHORITY = {"551d13": bytes.fromhex("30030101ff")}
-"""The extension of a certificate that may issue others."""
+"""The basicConstraints extension of a CA certificate."""
 
 
 def der(tag: int, *parts: bytes) -> bytes:
@@ -44,7 +47,7 @@ def name(text: str) -> bytes:
 
 
 def point(prime: int, a: int, b: int) -> bytes:
-    """Its x alone: who reads it has to find a square root."""
+    """Return a compressed curve point, which takes a modular square root to decode."""
     x = next(x for x in count(2) if pow(x**3 + a * x + b, prime // 2, prime) == 1)
     return b"\2" + x.to_bytes((prime.bit_length() + 7) // 8)
 
@@ -57,7 +60,7 @@ def certificate(curve: bytes, key: bytes) -> x509.Certificate:
 
 
 def own_curves() -> list[x509.Certificate]:
-    """Roots take long where the prime is one more than a multiple of a high power of two."""
+    """Return certificates with an explicit curve. Square roots are slow if p - 1 is divisible by a high power of two."""
     prime = next(one for one in count(2**648 + 1, 2**649) if pow(3, one - 1, one) == 1)
     field, key = der(48, name("2a8648ce3d0101"), number(prime)), point(prime, 1, 7)
     curve = der(48, number(1), field, der(48, der(4, b"\1"), der(4, b"\7")), der(4, key), number(65537), number(1))
@@ -65,7 +68,7 @@ def own_curves() -> list[x509.Certificate]:
 
 
 def many_keys() -> list[x509.Certificate]:
-    """The prime of P-224 is such a one, too."""
+    """Return 800 certificates on P-224, whose prime also makes square roots slow."""
     key = point(2**224 - 2**96 + 1, -3, 0xB4050A850C04B3ABF54132565044B0B7D7BFD8BA270B39432355FFB4)
     return [certificate(name("2b81040021"), key)] * 800
 
@@ -75,7 +78,7 @@ def called(text: str) -> bytes:
 
 
 def issued(subject: bytes, issuer: bytes, extensions: dict[str, bytes], key: bytes = b"") -> x509.Certificate:
-    """With a signature of RSA that is wrong; without a `key` it has that of `STRANGER`."""
+    """Return a certificate with an invalid RSA signature and, by default, the key of `STRANGER`."""
     own = load_pem_private_key(STRANGER.key.encode(), None).public_key()
     public = key or own.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     signing = der(48, name("2a864886f70d01010b"), der(5))
@@ -86,7 +89,7 @@ def issued(subject: bytes, issuer: bytes, extensions: dict[str, bytes], key: byt
 
 
 def many_names() -> list[x509.Certificate]:
-    """Each address of the first is compared with each that its issuer excludes, which is decoded anew each time."""
+    """Return a chain in which each leaf address is checked against each name constraint, decoded every time."""
     address = der(0xA0, name("2b06010505070809"), der(0xA0, der(12, b"a@b")))
     excluded = der(48, der(0x81, b"xn--" + "".join(chr(256 + one * 7 % 20) for one in range(120)).encode("punycode")))
     return [
@@ -96,7 +99,7 @@ def many_names() -> list[x509.Certificate]:
 
 
 def slow_key() -> bytes:
-    """Of RSA, with a long exponent: a signature takes longer to check than to make."""
+    """Return an RSA public key with a huge exponent, which makes verification slower than signing."""
     modulus = 2**3072 - 2**1500 - 1
     numbers = der(48, number(modulus), number(modulus - 2))
     return der(48, der(48, name("2a864886f70d010101"), der(5)), der(3, b"\0", numbers))
@@ -108,7 +111,7 @@ def long_exponents() -> list[x509.Certificate]:
 
 
 def showing(chain: list[x509.Certificate], version: int, first: x509.Certificate | None = None) -> SSL.Context:
-    """What a stranger shakes hands with, as either side: `first` or an ordinary certificate, and `chain` behind it."""
+    """Return an attacker's client or server context that presents `first` or a normal certificate, then `chain`."""
     context = SSL.Context(SSL.TLS_METHOD)
     context.set_max_proto_version(version)
     context.set_cipher_list(b"DEFAULT:@SECLEVEL=0")
@@ -130,7 +133,7 @@ async def shake(stream: TLSStream) -> None:
 
 @asynccontextmanager
 async def serving(context: SSL.Context) -> AsyncIterator[int]:
-    """The port of a server that shakes hands once."""
+    """Yield the port of a server that performs one handshake."""
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
 
     async def accept() -> None:
@@ -144,7 +147,7 @@ async def serving(context: SSL.Context) -> AsyncIterator[int]:
 
 @VERSIONS
 @pytest.mark.parametrize("chain", [own_curves, many_keys])
-async def test_dear_keys_of_a_client_are_not_unpacked(
+async def test_expensive_client_keys_are_rejected_unparsed(
     chain: Callable[[], list[x509.Certificate]], version: int
 ) -> None:
     ours, theirs = (trio.SocketStream(trio.socket.from_stdlib_socket(end)) for end in socket.socketpair())
@@ -158,7 +161,7 @@ async def test_dear_keys_of_a_client_are_not_unpacked(
 
 
 @VERSIONS
-async def test_dear_keys_at_the_address_of_a_member_do_not_hold_the_loop(tmp_path: Path, version: int) -> None:
+async def test_expensive_keys_from_member_address_do_not_block_event_loop(tmp_path: Path, version: int) -> None:
     keypair.load_or_make(tmp_path, "server")
     async with serving(showing(own_curves(), version)) as port:
         began = time.thread_time()
@@ -168,8 +171,8 @@ async def test_dear_keys_at_the_address_of_a_member_do_not_hold_the_loop(tmp_pat
 
 
 @VERSIONS
-async def test_dear_keys_of_an_image_server_do_not_hold_the_loop(version: int) -> None:
-    """Anybody on the way can show them: who it is comes out afterwards."""
+async def test_expensive_keys_from_image_server_do_not_block_event_loop(version: int) -> None:
+    """A man in the middle can present them, because the server is authenticated only afterwards."""
     async with serving(showing(own_curves(), version)) as port:
         began = time.thread_time()
         with pytest.raises(trio.BrokenResourceError, match="expected 00"):
@@ -178,7 +181,7 @@ async def test_dear_keys_of_an_image_server_do_not_hold_the_loop(version: int) -
 
 
 @VERSIONS
-async def test_a_client_is_not_compared_with_its_issuer(version: int) -> None:
+async def test_client_certificate_is_not_checked_against_issuer(version: int) -> None:
     first, *chain = many_names()
     ours, theirs = (trio.SocketStream(trio.socket.from_stdlib_socket(end)) for end in socket.socketpair())
     accepted = TLSStream(ours, make_context(keypair.make()))
@@ -192,7 +195,7 @@ async def test_a_client_is_not_compared_with_its_issuer(version: int) -> None:
 
 @VERSIONS
 @pytest.mark.parametrize("chain", [many_names, long_exponents])
-async def test_who_is_at_the_address_of_a_member_is_known_by_its_first_certificate_alone(
+async def test_member_is_identified_by_leaf_certificate_only(
     tmp_path: Path, chain: Callable[[], list[x509.Certificate]], version: int
 ) -> None:
     keypair.load_or_make(tmp_path, "server")
@@ -200,29 +203,29 @@ async def test_who_is_at_the_address_of_a_member_is_known_by_its_first_certifica
     context, shown = showing(others, version, first), fingerprint_of(first.public_bytes(Encoding.DER))
     async with serving(context) as port, serving(context) as again:
         began = time.thread_time()
-        with pytest.raises(Unavailable, match=f"it shows the certificate {shown}"):
+        with pytest.raises(Unavailable, match=f"the server presented certificate {shown}"):
             await dial(tmp_path, f"127.0.0.1:{port}", {"00"})
         await trio.aclose_forcefully(await dial(tmp_path, f"127.0.0.1:{again}", {shown}))
         assert time.thread_time() - began < CHEAP
 
 
 def many_lists(size: int) -> x509.Certificate:
-    """It names lists of revoked certificates, for each of which the system's OpenSSL copies the name of its issuer."""
+    """Return a certificate with many CRL distribution points, for each of which OpenSSL copies the issuer name."""
     part = der(48, name("55"), der(12, b"a"))
     lists = der(48, der(48, der(0xA0, der(0xA1, part))) * size)
     return issued(called("0"), der(48, der(49, part) * size), {"551d1f": lists})
 
 
 @VERSIONS
-async def test_a_huge_certificate_of_an_image_server_is_not_read(version: int) -> None:
-    """This one had taken 200 MB, and the loop stood while they were freed."""
+async def test_huge_image_server_certificate_is_rejected(version: int) -> None:
+    """Regression: it took 200 MB, and freeing that blocked the event loop."""
     async with serving(showing([], version, many_lists(1400))) as port:
         with pytest.raises(trio.BrokenResourceError, match="handshake has more than"):
             await web.connect_tls("127.0.0.1", port, "00")
 
 
 @VERSIONS
-async def test_an_image_server_may_have_hundreds_of_names(version: int) -> None:
+async def test_image_server_certificate_may_have_hundreds_of_names(version: int) -> None:
     names = der(48, *(der(0x82, b"mirror-%d.images.example.org" % one) for one in range(600)))
     first = issued(called("0"), called("1"), {"551d11": names})
     async with serving(showing([], version, first)) as port:

@@ -1,4 +1,4 @@
-"""TLS between members, over a real connection: what goes out at once and what has to wait arrives whole, in order."""
+"""TLS streams between members: immediate and buffered sends, read sizes and certificate pinning."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -23,7 +23,7 @@ async def at_once(step: Callable[[], str]) -> str:
 
 @asynccontextmanager
 async def connected(directory: Path) -> AsyncIterator[tuple[TLSStream, trio.abc.Stream]]:
-    """The accepted and the dialled end of one connection."""
+    """Yield the server and client ends of a TLS connection."""
     pair = keypair.load_or_make(directory, "server")
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = f"127.0.0.1:{listener.socket.getsockname()[1]}"
@@ -48,7 +48,7 @@ async def receive(stream: trio.abc.Stream, size: int) -> bytes:
     return data
 
 
-async def test_a_message_goes_out_at_once_in_both_directions(tmp_path: Path) -> None:
+async def test_send_nowait_works_in_both_directions(tmp_path: Path) -> None:
     async with connected(tmp_path) as ends:
         assert ends[0].protocol == RAFT_PROTOCOL.encode()
         for sender, receiver in (ends, ends[::-1]):
@@ -57,12 +57,12 @@ async def test_a_message_goes_out_at_once_in_both_directions(tmp_path: Path) -> 
             assert await receive(receiver, len(MESSAGE)) == MESSAGE
 
 
-async def test_what_the_socket_does_not_take_follows_in_order(tmp_path: Path) -> None:
+async def test_buffered_data_is_sent_in_order(tmp_path: Path) -> None:
     async with connected(tmp_path) as (accepted, dialled):
         sent = MESSAGE
         while accepted.send_nowait(MESSAGE):
             sent += MESSAGE
-        assert not accepted.send_nowait(MESSAGE)  # behind what is kept
+        assert not accepted.send_nowait(MESSAGE)  # Queued behind the buffered data.
         sent += MESSAGE
         async with trio.open_nursery() as nursery:
             nursery.start_soon(accepted.send_all, b"")
@@ -71,9 +71,9 @@ async def test_what_the_socket_does_not_take_follows_in_order(tmp_path: Path) ->
         assert await receive(dialled, len(MESSAGE)) == MESSAGE
 
 
-async def test_a_large_message_is_out_when_it_says_so(tmp_path: Path) -> None:
+async def test_send_nowait_reports_completion_of_large_message(tmp_path: Path) -> None:
     async with connected(tmp_path) as (accepted, dialled):
-        warm = MESSAGE * 200  # the kernel's buffers grow by it
+        warm = MESSAGE * 200  # Grows the kernel's socket buffers.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(accepted.send_all, warm)
             assert await receive(dialled, len(warm)) == warm
@@ -85,8 +85,8 @@ async def test_a_large_message_is_out_when_it_says_so(tmp_path: Path) -> None:
             assert await receive(dialled, len(message)) == message
 
 
-async def test_one_read_brings_a_few_of_the_smallest_records(tmp_path: Path) -> None:
-    """The loop is held while they are decrypted: 11,000 fit into what is read of the socket."""
+async def test_one_read_decrypts_limited_number_of_records(tmp_path: Path) -> None:
+    """Decryption blocks the event loop, and one socket read can hold 11,000 minimal records."""
     async with connected(tmp_path) as (accepted, dialled):
         for _ in range(1000):
             assert isinstance(dialled, TLSStream) and dialled.send_nowait(b"x")
@@ -97,7 +97,7 @@ async def test_one_read_brings_a_few_of_the_smallest_records(tmp_path: Path) -> 
             received += len(data)
 
 
-async def test_another_certificate_than_the_pinned_one_is_refused(tmp_path: Path) -> None:
+async def test_certificate_other_than_pinned_is_rejected(tmp_path: Path) -> None:
     pair = keypair.load_or_make(tmp_path, "server")
 
     async def serve(accepted: trio.SocketStream) -> None:
@@ -111,8 +111,8 @@ async def test_another_certificate_than_the_pinned_one_is_refused(tmp_path: Path
         nursery.cancel_scope.cancel()
 
 
-async def test_who_shows_another_certificate_has_no_handshake_behind_it(tmp_path: Path) -> None:
-    """A member of the last release ends when somebody hangs up on it between that and the first message."""
+async def test_pin_mismatch_aborts_before_handshake_completes(tmp_path: Path) -> None:
+    """A member of the last release exits if its peer disconnects between the handshake and the first message."""
     pair = keypair.load_or_make(tmp_path, "server")
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = f"127.0.0.1:{listener.socket.getsockname()[1]}"
@@ -124,5 +124,5 @@ async def test_who_shows_another_certificate_has_no_handshake_behind_it(tmp_path
 
     async with listener, trio.open_nursery() as nursery:
         nursery.start_soon(accept)
-        with pytest.raises(Unavailable, match=f"it shows the certificate {pair.fingerprint}, expected 00"):
+        with pytest.raises(Unavailable, match=f"the server presented certificate {pair.fingerprint}, expected 00"):
             await dial(tmp_path, address, {"00"}, RAFT_PROTOCOL)

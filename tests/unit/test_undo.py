@@ -1,4 +1,4 @@
-"""Host work that fails is taken back, in reverse, whatever else fails on the way."""
+"""The rollback stack for work on the host, and errors from external commands."""
 
 import pytest
 import trio
@@ -8,14 +8,14 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.undo import Undo
 
 
-async def test_success_forgets_the_steps() -> None:
+async def test_success_discards_rollback_steps() -> None:
     done: list[str] = []
     async with Undo() as undo:
         undo.add("a", done.append, "a")
     assert done == []
 
 
-async def test_failure_runs_the_steps_last_first_and_keeps_the_error() -> None:
+async def test_failure_runs_steps_in_reverse_and_reraises() -> None:
     done: list[str] = []
 
     async def slow(word: str) -> None:
@@ -30,7 +30,7 @@ async def test_failure_runs_the_steps_last_first_and_keeps_the_error() -> None:
     assert done == ["b", "a"]
 
 
-async def test_a_step_that_fails_is_noted_and_stops_nobody() -> None:
+async def test_failing_step_is_noted_and_rollback_continues() -> None:
     done: list[str] = []
 
     def broken() -> None:
@@ -45,7 +45,7 @@ async def test_a_step_that_fails_is_noted_and_stops_nobody() -> None:
     assert caught.value.__notes__ == ["could not undo: unmount b: device is busy"]
 
 
-async def test_a_cancelled_operation_is_taken_back_too() -> None:
+async def test_cancellation_triggers_rollback() -> None:
     done: list[str] = []
 
     async def slow() -> None:
@@ -60,7 +60,7 @@ async def test_a_cancelled_operation_is_taken_back_too() -> None:
     assert done == ["undone"]
 
 
-async def test_a_tool_gives_its_output_and_a_failing_one_its_words() -> None:
+async def test_command_returns_stdout_or_raises_with_stderr() -> None:
     assert await run("cat", stdin=b"hello") == b"hello"
     with pytest.raises(DriverError, match=r"ls /no/such failed: .*No such file"):
         await run("ls", "/no/such")

@@ -1,4 +1,4 @@
-"""Which keys are refused, which a container may keep, and which of those prevent its start."""
+"""Unsupported configuration keys: which are rejected, which may be kept, and which prevent a start."""
 
 import pytest
 
@@ -34,7 +34,7 @@ FILTER = {"security.mac_filtering": "true"}
         ("cluster.evacuate", "stop", False),
     ],
 )
-def test_an_unsupported_key_is_refused_and_classified(key: str, value: str, is_restriction: bool) -> None:
+def test_unsupported_key_is_rejected_and_classified(key: str, value: str, is_restriction: bool) -> None:
     with pytest.raises(Invalid, match=f"{key}|{value}"):
         World().do(lambda draft: profile_rules.create(draft, Profile(name="p", config={key: value})))
     assert [one.is_restriction for one in unsupported.find({key: value}, {})] == [is_restriction]
@@ -49,24 +49,24 @@ def test_keys_that_lxd_ignores_for_containers_are_accepted() -> None:
 @pytest.mark.parametrize(
     ("key", "value"), [("security.mac_filtering", "true"), ("ipv4.address", "10.0.0.2"), ("host_name", "veth0")]
 )
-def test_a_key_that_the_nic_type_ignores_is_refused(key: str, value: str) -> None:
+def test_key_ignored_by_nic_type_is_rejected(key: str, value: str) -> None:
     with pytest.raises(ValueError, match=f'"{key}" has no effect on this type of nic'):
         validate_devices({"eth0": MACVLAN | {key: value}})
 
 
-def test_a_disabled_filter_and_an_address_for_maas_are_accepted_on_any_nic() -> None:
+def test_disabled_filter_and_maas_address_are_accepted_on_any_nic() -> None:
     keys = {"security.mac_filtering": "false", "ipv4.address": "10.0.0.2", "maas.subnet.ipv4": "lan"}
     validate_devices({"eth0": MACVLAN | keys})
 
 
-def test_a_change_of_nic_type_cannot_disable_a_filter() -> None:
+def test_nic_type_change_cannot_disable_filter() -> None:
     world = World()
     world.create("c1", devices={"eth0": MACVLAN | FILTER | {"nictype": "bridged"}})
     with pytest.raises(NodeError, match='"security.mac_filtering" has no effect'):
         world.update("c1", devices={"eth0": MACVLAN | FILTER})
 
 
-def test_a_profile_of_an_earlier_release_can_be_edited_but_its_restriction_prevents_a_start() -> None:
+def test_old_profile_with_unenforceable_key_is_editable_but_blocks_start() -> None:
     world, devices = World(), {"eth1": MACVLAN | FILTER}
     id = world.do(lambda draft: profile_rules.create(draft, Profile(name="old")))
     world.create("user", profiles=["default", "old"])
@@ -86,7 +86,7 @@ def test_only_namespaced_sysctls_are_accepted(name: str) -> None:
         validate_config({f"linux.sysctl.{name}": "1"})
 
 
-def test_contradicting_seccomp_keys_are_refused_also_at_a_start() -> None:
+def test_conflicting_seccomp_keys_are_rejected_in_config_and_at_start() -> None:
     config = {"security.syscalls.deny": "mkdir", "security.syscalls.blacklist": "rmdir"}
     with pytest.raises(InvalidKey, match="Mutually exclusive keys security.syscalls.deny and"):
         validate_config(config)

@@ -1,4 +1,4 @@
-"""In which order running containers are brought up to date (`node/containers/running/updates.py`)."""
+"""Scheduling of live updates to running containers."""
 
 import pytest
 import trio
@@ -8,7 +8,7 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.node.containers.running.updates import Updates
 
 
-async def test_containers_that_stall_hold_up_no_other_and_miss_nothing(
+async def test_stalled_updates_do_not_block_others_or_lose_requests(
     nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
     goes_on, begun = trio.Event(), list[str]()
@@ -32,7 +32,7 @@ async def test_containers_that_stall_hold_up_no_other_and_miss_nothing(
     assert begun.count("0") == 2
 
 
-async def test_a_failure_goes_to_who_waits_and_the_next_update_is_done(nursery: trio.Nursery) -> None:
+async def test_failure_reaches_waiter_and_next_update_runs(nursery: trio.Nursery) -> None:
     failures = [DriverError("it is in the way")]
 
     async def apply(id: str) -> None:

@@ -1,4 +1,4 @@
-"""What is believed of the keys of a volume that another server sends. The client hands them on unread."""
+"""Sanitizing the configuration of a volume from another server, which the client relays unchecked."""
 
 import pytest
 
@@ -14,15 +14,15 @@ KEY = "block.mount_options"
 @pytest.mark.parametrize(
     ("sent", "kept"),
     [
-        ("X-mount.subdir=../../../usr/local/sbin", {}),  # The volume would be that directory of the host.
+        ("X-mount.subdir=../../../usr/local/sbin", {}),  # Would mount that host directory as the volume.
         ("noatime,loop,offset=1048576,nosuid", {KEY: "noatime,nosuid"}),
         ("errors=panic", {}),
-        ("--log-file=/etc/passwd", {}),  # An option of rbd.
+        ("--log-file=/etc/passwd", {}),  # An rbd option.
         ("noatime,discard", {KEY: "noatime,discard"}),
     ],
 )
-def test_another_server_chooses_only_harmless_mount_options(driver: str, sent: str, kept: dict[str, str]) -> None:
-    """A copy of a snapshot is mounted with the keys of that snapshot."""
+def test_only_safe_mount_options_are_kept(driver: str, sent: str, kept: dict[str, str]) -> None:
+    """Snapshots are filtered too, because a copy of a snapshot is mounted with the snapshot's options."""
     target = Target("pool", Volume(name="data", member=1, config={KEY: sent}), "author")
     assert _known(target, driver).volume.config == kept
     assert _records([Snapshot("old", {KEY: sent})], driver)[0].config == kept

@@ -1,5 +1,7 @@
-"""Two pieces of work want one name for a custom volume. Who fails must not remove the data of the other. The tools of
-Ceph are left out; what its driver has in common with those of LVM and ZFS is there."""
+"""When two operations race for a custom volume name, the loser must not delete the winner's data.
+
+The Ceph commands are faked, but the driver code shared with LVM and ZFS is real.
+"""
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
@@ -29,7 +31,7 @@ from tests.harness.logs import Cluster, within
 
 
 class Played(Ceph):
-    """`images`: what is in them, by name. A tool waits while `held` has an event for it."""
+    """A fake Ceph driver. `images` maps names to content, and a command waits while `held` has an event for it."""
 
     images: dict[str, str]
     held: defaultdict[str, list[trio.Event]]
@@ -57,14 +59,14 @@ class Played(Ceph):
         self.images.pop(volume.name, None)
 
     async def _nothing(self, *arguments: object) -> None:
-        """No file system is there."""
+        """Do nothing: there is no file system."""
 
-    # One function stands for three signatures.
+    # One function replaces three different signatures.
     _mount = _unmount = set_quota = _nothing  # type: ignore[assignment]
 
 
 class Place:
-    """Three members with the pool `p`."""
+    """Three members that share the pool `p`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -84,13 +86,13 @@ class Place:
         return Volumes(node, pools)
 
     async def make(self, member: Volumes, name: str) -> str:
-        """Makes a volume with data; returns its id."""
+        """Create a volume with data and return its ID."""
         await member.create("p", Volume(name=name, member=0, prefix=PREFIX), "test")
         self.images[PREFIX + name] = f"data of {name}"
         return volume_rules.holders(member._node.store.view(), "id", name)[member._node.member]
 
     async def begin(self, tool: str, work: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[None]]:
-        """Begins work, which waits for a tool unless it is refused before; returns what ends it."""
+        """Start `work` and pause it at the command `tool`, unless it fails first. Return a function that finishes it."""
         goes_on, ended = trio.Event(), trio.Event()
 
         async def run() -> None:
@@ -122,7 +124,7 @@ async def place(tmp_path: Path, nursery: trio.Nursery) -> Place:
     return Place(cluster)
 
 
-async def test_two_members_do_not_make_one_volume(place: Place) -> None:
+async def test_concurrent_creation_on_two_members_is_rejected(place: Place) -> None:
     end = await place.begin("make", lambda: place.make(place.one, "x"))
     with pytest.raises(NodeError, match="already exist"):
         await place.make(place.two, "x")
@@ -131,7 +133,7 @@ async def test_two_members_do_not_make_one_volume(place: Place) -> None:
 
 
 @pytest.mark.parametrize("other", ["one", "two"])
-async def test_a_creation_removes_no_volume_that_is_being_given_its_name(place: Place, other: str) -> None:
+async def test_creation_does_not_delete_volume_being_renamed_to_its_name(place: Place, other: str) -> None:
     id = await place.make(place.one, "a")
     end_rename = await place.begin("rename", lambda: place.one.rename("p", id, "x", "test"))
     end_creation = await place.begin("make", lambda: place.make(getattr(place, other), "x"))
@@ -144,10 +146,10 @@ async def test_a_creation_removes_no_volume_that_is_being_given_its_name(place: 
     assert place.images == {"default_x": "data of a"}
 
 
-async def test_the_name_is_free_again_after_a_failure_and_after_a_crash(place: Place) -> None:
+async def test_name_is_released_after_failure_or_crash(place: Place) -> None:
     id = await place.make(place.one, "a")
     place.images["default_x"] = "unknown"
-    with pytest.raises(DriverError, match="exists already"):
+    with pytest.raises(DriverError, match="already exists"):
         await place.one.rename("p", id, "x", "test")
     del place.images["default_x"]
     await place.make(place.two, "x")
@@ -161,8 +163,8 @@ async def test_the_name_is_free_again_after_a_failure_and_after_a_crash(place: P
     assert sorted(place.images.values()) == ["data of a", "data of x", "data of y"]
 
 
-async def test_a_member_that_is_cut_off_does_not_repeat_a_deletion(place: Place) -> None:
-    """It has not heard that the deletion has ended, and another member has made a volume of that name since."""
+async def test_partitioned_member_does_not_repeat_deletion(place: Place) -> None:
+    """It missed the end of the deletion, and another member has since created a volume with that name."""
     late, other = (place.two, place.one) if place.cluster.logs[1].is_leader else (place.one, place.two)
     id = await place.make(late, "x")
     await late._write("test", "delete", lambda draft: volume_rules.condemn(draft, draft.named(POOLS, "p"), id))
@@ -176,8 +178,8 @@ async def test_a_member_that_is_cut_off_does_not_repeat_a_deletion(place: Place)
     assert place.images == {"default_x": "data of x"}
 
 
-async def test_nor_does_one_that_is_cut_off_while_its_reconciler_waits_for_the_deletion(place: Place) -> None:
-    """The reconciler is woken by each deletion, and gets the volume when that has not heard of its own end."""
+async def test_waiting_reconciler_does_not_repeat_deletion_after_partition(place: Place) -> None:
+    """Each deletion wakes the reconciler, which gets the volume's lock before the member sees the final commit."""
     late, other = (place.two, place.one) if place.cluster.logs[1].is_leader else (place.one, place.two)
     id, locks = await place.make(late, "x"), late._node.locks
 
@@ -200,9 +202,7 @@ async def _fail(*arguments: object) -> None:
     raise DriverError("rbd: timed out")
 
 
-async def test_a_volume_that_cannot_be_mounted_by_its_new_name_gets_the_old_one(
-    place: Place, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_rename_is_rolled_back_if_mount_fails(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     id = await place.make(place.one, "a")
     monkeypatch.setattr(Played, "_mount", _fail)
     with pytest.raises(DriverError):
@@ -211,7 +211,7 @@ async def test_a_volume_that_cannot_be_mounted_by_its_new_name_gets_the_old_one(
 
 
 @pytest.mark.parametrize("then", ["restart", "rename"])
-async def test_a_rename_that_cannot_be_taken_back_is_remembered(
+async def test_failed_rename_rollback_is_finished_later(
     place: Place, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:
     id = await place.make(place.one, "a")
@@ -229,19 +229,19 @@ async def test_a_rename_that_cannot_be_taken_back_is_remembered(
     await place.make(place.two, "x")
 
 
-async def test_a_volume_that_has_left_the_member_is_not_renamed_there(place: Place) -> None:
-    """The request has waited for it meanwhile."""
+async def test_rename_fails_if_volume_has_moved_to_another_member(place: Place) -> None:
+    """The volume moved while the request was waiting for it."""
     id = await place.make(place.one, "a")
     await place.one._write("test", "move", lambda draft: volume_rules.change_member(draft, "id", id, 2))
-    with pytest.raises(NodeError, match="has left"):
+    with pytest.raises(NodeError, match="is no longer on this member"):
         await place.one.rename("p", id, "x", "test")
     assert place.images == {"default_a": "data of a"}
 
 
-async def test_a_rename_waits_for_what_the_daemon_before_has_left(place: Place) -> None:
-    """It would take the place of that one's note, or judge it by old documents."""
+async def test_rename_waits_for_startup_recovery(place: Place) -> None:
+    """It could otherwise overwrite the previous daemon's intent record, or evaluate it against stale records."""
     id = await place.make(place.one, "a")
-    # This node is a plain namespace, whatever its type says.
+    # This node is a SimpleNamespace, despite its declared type.
     place.one._node.until_ready = _fail  # type: ignore[method-assign]
     with pytest.raises(DriverError):
         await place.one.rename("p", id, "x", "test")

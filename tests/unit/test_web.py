@@ -1,4 +1,4 @@
-"""What other servers may do to those who ask them: lead astray, send too much, or nothing."""
+"""The HTTP client: redirects, proxies, certificate pinning and misbehaving servers."""
 
 import ssl
 from collections.abc import AsyncIterator
@@ -20,7 +20,10 @@ from tests.harness.loops import loop_runs
 
 @asynccontextmanager
 async def answering(answer: str, asked: list[bytes] | None = None) -> AsyncIterator[str]:
-    """The URL of a server that sends one text to everybody; `{url}` in it is its own. `asked`: what it has read."""
+    """Yield the URL of a server that sends `answer` to every client, with `{url}` replaced by that URL.
+
+    The received requests are appended to `asked`.
+    """
     async with trio.open_nursery() as nursery:
         [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
         url = f"http://127.0.0.1:{listener.socket.getsockname()[1]}"
@@ -44,33 +47,33 @@ async def answering(answer: str, asked: list[bytes] | None = None) -> AsyncItera
     [
         ("HTTP/1.1 302 Found\r\nLocation: {url}/on\r\n\r\n", "/path redirects more than 10 times"),
         ("HTTP/1.1 302 Found\r\nLocation: http://[x\r\n\r\n", r"redirects to 'http://\[x': "),
-        ("HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\n12345678901", "answers with more than 10 bytes"),
+        ("HTTP/1.1 200 OK\r\nContent-Length: 11\r\n\r\n12345678901", "is larger than 10 bytes"),
         ("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n123", "the connection to the server broke"),
         ("SSH-2.0\r\n\r\n", "the connection to the server broke"),
-        ("", "nothing came for 0.2 s"),
+        ("", "no data received for 0.2 s"),
     ],
 )
-async def test_an_answer_that_is_none_fails(answer: str, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_invalid_response_is_an_error(answer: str, words: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web, "_SILENCE", 0.2)
     async with answering(answer) as url:
         with pytest.raises(NodeError, match=words):
             await web.ask(f"{url}/path", limit=10)
 
 
-async def test_a_redirect_to_what_no_proxy_takes_fails() -> None:
+async def test_redirect_to_invalid_host_fails_with_proxy() -> None:
     async with answering("HTTP/1.1 302 Found\r\nLocation: http://a b/\r\n\r\n") as url:
-        with pytest.raises(NodeError, match="names no server"):
+        with pytest.raises(NodeError, match="has no valid host"):
             await web.ask("http://images.example/", web.Way(proxies=Proxies(http=url)), limit=10)
 
 
 @pytest.mark.parametrize("body", ["[]", "", "{", '{"more": ' + "[" * 100_000])
-def test_an_answer_of_a_stranger_is_no_fault_of_ours(body: str) -> None:
+def test_malformed_envelope_raises_node_error(body: str) -> None:
     answer = Answer(200, {}, body.encode())
-    with pytest.raises(NodeError, match="unexpected answer 200"):
+    with pytest.raises(NodeError, match="unexpected response with status 200"):
         answer.metadata()
 
 
-async def test_a_redirect_is_followed_and_paths_are_quoted() -> None:
+async def test_redirect_is_followed_and_path_is_quoted() -> None:
     async with (
         answering("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok") as there,
         answering(f"HTTP/1.1 302 Found\r\nLocation: {there}/with space/ä?q=ö\r\n\r\n") as url,
@@ -78,7 +81,7 @@ async def test_a_redirect_is_followed_and_paths_are_quoted() -> None:
         assert (await web.ask(url, limit=10)).body == b"ok"
 
 
-async def test_only_the_server_that_was_asked_hears_who_asks() -> None:
+async def test_authorization_is_not_sent_to_other_host_on_redirect() -> None:
     asked: list[bytes] = []
     async with answering("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", asked) as there:
         for host, is_told in (("localhost", False), ("127.0.0.1", True)):
@@ -93,14 +96,14 @@ async def test_only_the_server_that_was_asked_hears_who_asks() -> None:
     [
         ("ftp://x/", 'unsupported protocol scheme "ftp"'),
         ("x", 'unsupported protocol scheme ""'),
-        ("https://", "names no server"),
-        ("https://bäd/", "names no server"),
+        ("https://", "has no valid host"),
+        ("https://bäd/", "has no valid host"),
         ("https://[::1", "Invalid IPv6 URL"),
         ("http://127.0.0.1:99999/", "Unable to connect to: 127.0.0.1:99999: Port out of range"),
         ("http://127.0.0.1:1/", "Unable to connect to: 127.0.0.1:1: "),
     ],
 )
-async def test_what_is_no_server_is_named(url: str, words: str) -> None:
+async def test_invalid_or_unreachable_url_gives_clear_error(url: str, words: str) -> None:
     with pytest.raises(NodeError, match=words):
         await web.ask(url, limit=10)
 
@@ -119,14 +122,14 @@ async def test_what_is_no_server_is_named(url: str, words: str) -> None:
         ("https://b.dotted.example/", ""),
     ],
 )
-def test_who_is_reached_through_a_proxy(url: str, proxy: str) -> None:
+def test_proxy_selection(url: str, proxy: str) -> None:
     proxies = Proxies("p:1", "https://user:pw@q:2", "inside.example, .dotted.example")
     assert proxies.find(urlsplit(url)) == proxy
     assert Proxies("p:1", "q:2", "*").find(urlsplit(url)) == ""
     assert Proxies().find(urlsplit(url)) == ""
 
 
-async def test_a_plain_request_goes_whole_to_the_proxy() -> None:
+async def test_http_request_is_sent_to_proxy_in_absolute_form() -> None:
     asked: list[bytes] = []
     async with answering("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", asked) as proxy:
         through = proxy.replace("http://", "http://me:p%40ss@")
@@ -137,7 +140,7 @@ async def test_a_plain_request_goes_whole_to_the_proxy() -> None:
     assert b"\r\nproxy-authorization: Basic bWU6cEBzcw==\r\n" in asked[0]
 
 
-async def test_an_encrypted_one_goes_through_a_tunnel_to_who_has_the_pinned_certificate(tmp_path: Path) -> None:
+async def test_https_is_tunnelled_through_proxy_and_pinned(tmp_path: Path) -> None:
     pair = make()
     save(tmp_path, "server", pair)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -145,11 +148,11 @@ async def test_an_encrypted_one_goes_through_a_tunnel_to_who_has_the_pinned_cert
     asked: list[bytes] = []
 
     async def serve(raw: trio.SocketStream) -> None:
-        """A proxy and the server behind it."""
+        """Act as both the proxy and the server behind it."""
         asked.append(bytes(await raw.receive_some()))
         await raw.send_all(b"HTTP/1.1 200 Connection established\r\n\r\n")
         stream = trio.SSLStream(raw, context, server_side=True, https_compatible=True)
-        with suppress(trio.BrokenResourceError):  # Who finds another certificate goes.
+        with suppress(trio.BrokenResourceError):  # The client disconnects on a pin mismatch.
             asked.append(bytes(await stream.receive_some()))
             await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
         await trio.aclose_forcefully(stream)
@@ -160,15 +163,15 @@ async def test_an_encrypted_one_goes_through_a_tunnel_to_who_has_the_pinned_cert
         proxies = Proxies(https=f"127.0.0.1:{listener.socket.getsockname()[1]}")
         url = "https://images.example/x"
         answer = await web.ask(url, web.Way(pair.certificate, proxies), limit=10)
-        with pytest.raises(NodeError, match="Unable to connect to: 127.0.0.1:.*: it shows the certificate"):
+        with pytest.raises(NodeError, match="Unable to connect to: 127.0.0.1:.*: the server presented certificate"):
             await web.ask(url, web.Way(make().certificate, proxies), limit=10)
         nursery.cancel_scope.cancel()
     assert answer.body == b"ok"
     assert asked[0].startswith(b"CONNECT images.example:443 HTTP/1.1\r\n") and asked[1].startswith(b"GET /x HTTP/1.1")
 
 
-async def test_servers_that_send_nothing_but_new_keys_do_not_hold_the_loop(tmp_path: Path) -> None:
-    """What one read brought had taken 70 ms."""
+async def test_tls_key_update_flood_does_not_block_event_loop(tmp_path: Path) -> None:
+    """Regression: processing one read took 70 ms."""
     pair, count = make(), 8
     save(tmp_path, "server", pair)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -206,7 +209,7 @@ async def test_servers_that_send_nothing_but_new_keys_do_not_hold_the_loop(tmp_p
         nursery.cancel_scope.cancel()
 
 
-async def test_a_proxy_that_refuses_is_named() -> None:
+async def test_proxy_rejection_names_proxy() -> None:
     async with answering("HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n") as proxy:
         with pytest.raises(NodeError, match="The proxy 127.0.0.1 refuses to connect to images.example:443: 403"):
             await web.ask("https://images.example/", web.Way(proxies=Proxies(https=proxy)), limit=10)

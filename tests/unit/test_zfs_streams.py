@@ -1,4 +1,4 @@
-"""Which snapshots of ZFS go to another member, so that what volumes have in common goes once."""
+"""Planning ZFS send streams so that data shared between volumes is sent once."""
 
 from lxdnode.drivers.storage.zfs.streams import plan
 
@@ -27,11 +27,11 @@ ORIGINS = {
 }
 
 
-def test_a_container_alone_is_sent_as_it_is() -> None:
+def test_single_volume_is_sent_as_full_stream() -> None:
     assert plan(["p/c1@now"], ORIGINS, MOMENTS) == [("p/c1@now", None)]
 
 
-def test_what_snapshots_have_in_common_is_sent_once_and_the_image_not_at_all() -> None:
+def test_shared_snapshots_are_sent_once_without_image() -> None:
     assert set(plan(["p/s1@now", "p/s2@now", "p/c1@now"], ORIGINS, MOMENTS)) == {
         ("p/c1@1", None),
         ("p/c1@2", "p/c1@1"),
@@ -41,7 +41,7 @@ def test_what_snapshots_have_in_common_is_sent_once_and_the_image_not_at_all() -
     }
 
 
-def test_a_copy_shares_what_it_has_of_the_container_that_it_was_made_of() -> None:
+def test_copy_shares_snapshots_of_its_origin() -> None:
     assert set(plan(["p/t1@now", "p/t2@now", "p/c2@now"], ORIGINS, MOMENTS)) == {
         ("p/c1@1", None),
         ("p/c1@2", "p/c1@1"),
@@ -51,7 +51,7 @@ def test_a_copy_shares_what_it_has_of_the_container_that_it_was_made_of() -> Non
     }
 
 
-def test_what_has_no_common_origin_is_sent_whole() -> None:
+def test_volumes_without_common_origin_are_sent_in_full() -> None:
     assert set(plan(["p/a@now", "p/b@now"], {"p/a": "-", "p/b": "-"}, {"p/a@now": 1, "p/b@now": 1})) == {
         ("p/a@now", None),
         ("p/b@now", None),

@@ -1,6 +1,4 @@
-"""Expressions of templates: `a.b|filter:"x" == 1 and not c`.
-
-Owns their syntax and what operators do; each becomes a function of the rendering."""
+"""Parse template expressions such as `a.b|filter:"x" == 1 and not c` into functions that evaluate them."""
 
 import math
 import operator
@@ -49,11 +47,14 @@ _ARITHMETIC: Mapping[str, Callable[[Any, Any], Any]] = {
 
 
 class Tokens:
-    """The words of one tag, read from left to right. TemplateError for what is none.
+    """The tokens of one template tag, consumed from left to right.
 
     Attributes:
-        line: The template line that the tag is on.
-        filters: The names of the filters parsed so far.
+        line: Template line that the tag is on.
+        filters: Names of the filters parsed so far.
+
+    Raises:
+        TemplateError: The text cannot be tokenized.
     """
 
     def __init__(self, text: str, line: int) -> None:
@@ -72,17 +73,17 @@ class Tokens:
 
     @property
     def next(self) -> tuple[str, str]:
-        """(kind, word) of the next one; ("end", "") behind the last."""
+        """The next token as (kind, text), or ("end", "") after the last one."""
         return self._words[self._place] if self._place < len(self._words) else ("end", "")
 
     @property
     def is_assignment(self) -> bool:
-        """Whether `NAME =` comes next."""
+        """Whether the next tokens are `NAME =`."""
         following = self._words[self._place : self._place + 2]
         return [kind for kind, _ in following] == ["name", "symbol"] and following[1][1] == "="
 
     def take(self, *words: str) -> str:
-        """Reads the next word when it is one of these (no text is); else "" and nothing is read."""
+        """Consume and return the next token if it is one of `words` and not a string literal. Otherwise return ""."""
         kind, word = self.next
         if kind == "text" or word not in words:
             return ""
@@ -90,12 +91,12 @@ class Tokens:
         return word
 
     def expect(self, word: str) -> None:
-        """Reads a word that must come."""
+        """Consume the token `word`, or raise `TemplateError`."""
         if not self.take(word):
             raise TemplateError(f"expected {word!r}, found {self._found}")
 
     def take_any(self, kind: str) -> str:
-        """Reads a word of a kind that must come."""
+        """Consume and return a token of the given kind, or raise `TemplateError`."""
         found, word = self.next
         if found != kind:
             raise TemplateError(f"expected a {'string' if kind == 'text' else kind}, found {self._found}")
@@ -103,7 +104,7 @@ class Tokens:
         return word
 
     def end(self) -> None:
-        """There must be no more."""
+        """Raise `TemplateError` if the tag has tokens left."""
         if self.next[0] != "end":
             raise TemplateError(f"expected the end of the tag, found {self._found}")
 
@@ -113,7 +114,7 @@ class Tokens:
 
 
 def expression(tokens: Tokens) -> Evaluate:
-    """The longest expression that comes next. As in Go's, `and` and `or` bind alike, from right to left."""
+    """Parse the longest possible expression. As in pongo2, `and` and `or` have equal precedence and group to the right."""
     left = _comparison(tokens)
     word = tokens.take("and", "or", "&&", "||")
     if not word:
@@ -159,7 +160,7 @@ def _unary(work: Callable[[Any], Any], value: Evaluate) -> Evaluate:
 
 
 def _not(value: Any) -> Any:
-    """The negation of a number is a number in pongo2, which matters when it is printed."""
+    """Negate a value. In pongo2 a negated number is still a number, which matters when it is printed."""
     return type(value)(not value) if is_number(value) else not value
 
 
@@ -189,7 +190,7 @@ def _operation(word: str, left: Evaluate, right: Evaluate) -> Evaluate:
 
 
 def _calculate(word: str, a: Any, b: Any) -> Any:
-    """Apply an operator as Go does: 9 / 2 is 4. Strings are converted to numbers, by `+` too."""
+    """Apply an arithmetic operator as Go does, so 9 / 2 is 4. Strings are converted to numbers, even by `+`."""
     x, y = numbers(a, b)
     if word == "%":
         x, y = int(x), int(y)
@@ -211,14 +212,14 @@ def _factor(tokens: Tokens) -> Evaluate:
 
 
 def filtered(tokens: Tokens, value: Evaluate) -> Evaluate:
-    """A value with the filters that follow: `|upper`, `|default:"x"`."""
+    """Parse the filters that follow a value, such as `|upper` or `|default:"x"`."""
     while tokens.take("|"):
         value = apply_filter(tokens, value)
     return value
 
 
 def apply_filter(tokens: Tokens, value: Evaluate) -> Evaluate:
-    """A value through the filter that comes next."""
+    """Parse one filter and return a function that applies it to `value`."""
     name = tokens.take_any("name")
     work = FILTERS.get(name)
     if work is None:
@@ -239,7 +240,7 @@ def _nothing(_rendering: Rendering) -> None:
 
 
 def operand(tokens: Tokens) -> Evaluate:
-    """A constant, or a variable with what belongs to it: `a.b.0`, `f(x, y)`."""
+    """Parse a literal, or a variable with its keys and calls, such as `a.b.0` or `f(x, y)`."""
     kind, word = tokens.next
     if kind == "text":
         constant: Any = string(tokens)
@@ -266,7 +267,7 @@ def _unescape(match: re.Match[str]) -> str:
 
 
 def _counted(value: Evaluate) -> Evaluate:
-    """A value whose size counts whenever it is used, be it by a filter, for its argument, or by an operator."""
+    """Wrap a value so that each use is charged to the rendering's step budget by its size."""
 
     def use(r: Rendering) -> Any:
         found = value(r)

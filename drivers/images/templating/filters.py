@@ -1,4 +1,4 @@
-"""The template filters. Each takes a value and the argument after the colon, which is None if there is none."""
+"""Template filters. Each takes a value and the argument after the colon, which is None if omitted."""
 
 import random
 import re

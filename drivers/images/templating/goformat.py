@@ -1,4 +1,4 @@
-"""Go's format strings, which templates use for values (`stringformat`) and for times (`now`, `date`)."""
+"""Go format strings for values (the `stringformat` filter) and for times (`now`, `date`)."""
 
 import json
 import re
@@ -14,7 +14,7 @@ _TYPE_NAMES = {bool: "bool", int: "int", float: "float64", list: "[]string", typ
 
 
 def format_value(layout: str, value: Any) -> str:
-    """Format one value like Go's `fmt.Sprintf`, including its notation for a format that does not fit."""
+    """Format one value like Go's `fmt.Sprintf`, including its `%!verb(...)` output for mismatched formats."""
     unused = [value]
 
     def replace(match: re.Match[str]) -> str:
@@ -65,7 +65,7 @@ def _convert(value: Any, verb: str, flags: str, precision: int | None) -> str:
 
 
 def _shortest(value: float) -> str:
-    """Return the shortest text that reads back as `value`, with an exponent if the value is large or small."""
+    """Return the shortest string that parses back to the float `value`, with an exponent if it is large or small."""
     digits = Decimal(repr(value)).normalize()
     if not digits.is_finite():
         return shown(value)

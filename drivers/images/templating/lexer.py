@@ -1,4 +1,4 @@
-"""Splits a template into text, `{{ values }}` and `{% tags %}`, and applies whitespace control."""
+"""Split a template into text, `{{ values }}` and `{% tags %}`, and apply whitespace control."""
 
 import re
 from collections.abc import Iterator
@@ -14,9 +14,9 @@ _FORMS = {
     "{%": re.compile(rf"\{{%((?:{_STRING.pattern}|(?!%\}})[^\n\"'])*)%\}}"),
     "{% verbatim %}": re.compile(r"\{% verbatim %\}(.*?)\{% endverbatim %\}", re.DOTALL),
 }
-"""Each pattern can match in only one way, and therefore in linear time."""
+"""Each pattern can match in only one way, and therefore runs in linear time."""
 _MAX_CODE = 1 << 16
-"""Characters in all tags, without string literals. A parsed token takes hundreds of bytes."""
+"""Maximum total characters in all tags, excluding string literals. A parsed token takes hundreds of bytes."""
 _WHITESPACE = " \t\r\n"
 
 

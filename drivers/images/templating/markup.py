@@ -85,12 +85,12 @@ def urlize(text: str, *, escaped: bool = True, limit: int = 0) -> str:
 
 
 def truncate_characters(text: str, limit: int) -> Safe:
-    """Keep `limit` characters, counting the ellipsis but no tags, and close the open tags."""
+    """Truncate HTML to `limit` characters, counting the ellipsis but not tags, and close any open tags."""
     return _truncate(text, max(limit - 3, 0), by_words=False)
 
 
 def truncate_words(text: str, limit: int) -> Safe:
-    """Keep `limit` words, not counting tags, and close the open tags."""
+    """Truncate HTML to `limit` words, not counting tags, and close any open tags."""
     return _truncate(text, max(limit, 0), by_words=True)
 
 
@@ -121,7 +121,7 @@ def _units(text: str, by_words: bool) -> Iterator[str]:
 
 
 def _close(opened: list[str], name: str) -> None:
-    """Forget the innermost open tag of this name. Only 16 levels are searched, to keep the time linear."""
+    """Remove the innermost open tag of this name from the stack. Searches only 16 levels, to keep the time linear."""
     for depth in range(1, min(len(opened), 16) + 1):
         if opened[-depth] == name:
             del opened[-depth]

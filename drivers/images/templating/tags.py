@@ -1,6 +1,4 @@
-"""The tags of templates: `{% if %}`, `{% for %}` and their like.
-
-`lexer.py` splits the text, and `expressions.py` parses the expressions inside tags."""
+"""Parse and render template tags such as `{% if %}` and `{% for %}`."""
 
 import math
 import random
@@ -50,15 +48,18 @@ _LITERALS = {
 
 
 class _Source:
-    """The pieces of a template that are not parsed yet, and the named cycles that are."""
+    """Template parser state: the remaining pieces and the named cycles defined so far."""
 
     def __init__(self, text: str) -> None:
         self._pieces = lexer.split(text)[::-1]
         self.cycles: dict[str, Node] = {}
 
     def body(self, *ends: str) -> tuple[Node, str, Tokens]:
-        """The pieces up to a tag that is one of `ends` (or, without any, to the end): what they do, that tag, and the
-        rest of its words."""
+        """Parse up to one of the tags in `ends`, or to the end of the template if none is given.
+
+        Returns:
+            The parsed body, the name of the closing tag and that tag's remaining tokens.
+        """
         nodes: list[tuple[int, Node]] = []
         while self._pieces:
             kind, content, line = self._pieces.pop()
@@ -84,7 +85,7 @@ class _Source:
         return _TAGS[name](self, tokens)
 
     def skip(self, end: str) -> None:
-        """Passes over everything up to a tag."""
+        """Skip all pieces up to and including the tag `end`."""
         while self._pieces:
             kind, content, _ = self._pieces.pop()
             if kind == "tag" and content.strip() == end:
@@ -93,15 +94,22 @@ class _Source:
 
 
 def render(text: str, variables: Mapping[str, Any], end: float = math.inf) -> str:
-    """The text with its variables and tags filled in: maps, lists, texts, numbers and functions. Unknown ones are
-    empty. TemplateError with the reason, also once `time.thread_time` is beyond `end`."""
+    """Render a template. Undefined variables render as empty strings.
+
+    Args:
+        variables: Maps, lists, strings, numbers and functions that the template can use.
+        end: Deadline in terms of `time.thread_time`.
+
+    Raises:
+        TemplateError: The template is invalid or exceeds a limit.
+    """
     rendering = Rendering(variables, end)
     parse(text)(rendering)
     return rendering.text
 
 
 def parse(text: str) -> Node:
-    """What a template does. TemplateError."""
+    """Compile a template into a function that renders it, or raise `TemplateError`."""
     return _Source(text).body()[0]
 
 
@@ -242,7 +250,7 @@ def _set(source: _Source, tokens: Tokens) -> Node:
 
 
 def _with(source: _Source, tokens: Tokens) -> Node:
-    """`with a=1 b=2`, or the older `with 1 as a`."""
+    """Parse `with a=1 b=2`, or the older form `with 1 as a`."""
     pairs: dict[str, Evaluate] = {}
     while tokens.next[0] != "end":
         if tokens.is_assignment:
@@ -282,7 +290,7 @@ def _autoescape(source: _Source, tokens: Tokens) -> Node:
 
 
 def _block(source: _Source, tokens: Tokens) -> Node:
-    """Without `extends` nothing overrides a block, so it renders its own body."""
+    """Parse a `block` tag. Template inheritance is not supported, so a block always renders its own body."""
     tokens.take_any("name")
     return source.body("endblock")[0]
 

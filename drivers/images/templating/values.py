@@ -9,17 +9,16 @@ from contextlib import contextmanager
 from typing import Any
 
 LARGEST = 1 << 20
-"""Characters of the output, and of any value on the way."""
+"""Maximum characters in the output and in any intermediate value."""
 _STEPS = 100_000
-"""Tags, variables, thousands of characters and tens of elements that are looked at: a loop in a loop in a loop ends
-here."""
+"""Step budget, which bounds nested loops. A step is one tag, one variable, 1000 characters or 10 elements."""
 _INTEGERS = range(-(2**63), 2**63)
 _DECIMAL = re.compile(r"[-+]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 
 Evaluate = Callable[["Rendering"], Any]
-"""An expression: its value in a rendering."""
+"""A compiled expression: returns its value for a rendering."""
 Node = Callable[["Rendering"], None]
-"""A piece of a template: writes what it renders to."""
+"""A compiled part of a template: writes its output to a rendering."""
 
 
 class TemplateError(Exception):
@@ -56,13 +55,17 @@ def at_line(line: int) -> Iterator[None]:
 
 
 def check_time(end: float) -> None:
-    """TemplateError once `time.thread_time` is beyond `end`."""
+    """Raise `TemplateError` if `time.thread_time` has passed the deadline `end`."""
     if time.thread_time() > end:
-        raise TemplateError("the templates of the container compute for too long")
+        raise TemplateError("the container's templates exceeded the CPU time limit")
 
 
 class Rendering:
-    """`scope`: the variables, the innermost first. `end`: the `time.thread_time` at which it is given up."""
+    """State of one template rendering: its variable scopes, output and resource limits.
+
+    Args:
+        end: Deadline in terms of `time.thread_time`.
+    """
 
     def __init__(self, variables: Mapping[str, Any], end: float) -> None:
         self.scope: ChainMap[str, Any] = ChainMap({}, dict(variables))
@@ -74,26 +77,26 @@ class Rendering:
 
     @property
     def text(self) -> str:
-        """What was written so far."""
+        """The output written so far."""
         return "".join(self._parts)
 
     def write(self, text: str) -> None:
-        """Adds to the output."""
+        """Append text to the output, enforcing the size limit."""
         self._size += len(text)
         if self._size > LARGEST:
-            raise TemplateError(f"it renders to more than {LARGEST} characters")
+            raise TemplateError(f"the output has more than {LARGEST} characters")
         self._parts.append(text)
 
     def step(self, value: Any = None) -> None:
-        """Counts one more tag or variable, and the size of a value that is worked on."""
+        """Charge one step, plus the size of `value`, to the step budget, and check the deadline."""
         self._steps += 1 + _size(value) // 1000
         if self._steps > _STEPS:
-            raise TemplateError(f"it takes more than {_STEPS} steps")
+            raise TemplateError(f"rendering takes more than {_STEPS} steps")
         check_time(self._end)
 
     @contextmanager
     def inner(self, variables: dict[str, Any], parent: ChainMap[str, Any] | None = None) -> Iterator[None]:
-        """Run the block in a new scope below `parent`, by default below the current scope."""
+        """Run the `with` block in a new variable scope nested in `parent`, by default in the current scope."""
         outer = self.scope
         self.scope = (outer if parent is None else parent).new_child(variables)
         try:
@@ -102,7 +105,7 @@ class Rendering:
             self.scope = outer
 
     def capture(self, body: Node) -> str:
-        """What a piece renders to, which is not written."""
+        """Render a node and return its output instead of writing it."""
         outer, self._parts = self._parts, []
         try:
             body(self)
@@ -112,10 +115,9 @@ class Rendering:
 
 
 def _size(value: Any) -> int:
-    """The characters of a value, with all that is in it. Each element of a list or a map is an object, which takes as
-    much memory as a hundred characters."""
+    """Estimate a value's memory use in characters. Each list or map element adds 100 for its object overhead."""
     if isinstance(value, str):
-        return len(value) if value.isascii() else 4 * len(value)  # Python may keep each in four bytes.
+        return len(value) if value.isascii() else 4 * len(value)  # Python may store four bytes per character.
     if isinstance(value, list):
         return 100 * len(value) + sum(map(_size, value))
     if isinstance(value, Mapping):
@@ -124,7 +126,7 @@ def _size(value: Any) -> int:
 
 
 def shown(value: Any) -> str:
-    """A value in the output, as Go prints it."""
+    """Convert a template value to a string as Go prints it."""
     if value is None:
         return ""
     if isinstance(value, float):
@@ -179,12 +181,12 @@ def check_length(size: int) -> int:
 
 
 def items(value: Any) -> Sequence[Any]:
-    """What a loop goes through: the elements of a list, the keys of a map in order, the characters of a text."""
+    """Return what a `for` tag iterates over: a list's elements, a map's sorted keys or a string's characters."""
     return sorted(value) if isinstance(value, Mapping) else value if isinstance(value, list | str) else ()
 
 
 def limited(value: Any) -> Any:
-    """A value that is not too large. TemplateError."""
+    """Return `value`, or raise `TemplateError` if it exceeds the integer or length limit."""
     if isinstance(value, int) and value not in _INTEGERS:
         raise TemplateError("a number is too large")
     check_length(length(value))

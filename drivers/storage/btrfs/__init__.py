@@ -1,1 +1,1 @@
-"""The `btrfs` driver: volumes are subvolumes, copied at once however large they are."""
+"""The `btrfs` storage driver. Volumes are subvolumes, so copies within a pool are instant."""

@@ -1,8 +1,8 @@
-"""Bases: what both members keep of a container that has moved, so that the next move between them sends only what has
-changed. A base is the place of that move (`places.py`) under a name that lasts.
+"""Cached parent snapshots that make the next move of a container between the same two members incremental.
 
-Owns that a base is whole or not there: whoever uses or removes one first makes it a place again. Refuses to decide how
-long it is kept."""
+Each is the staging directory of a completed move under a permanent name. It is renamed back to a temporary name before
+it is used or deleted, so it is always either complete or absent.
+"""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -18,7 +18,10 @@ _KEPT = ".base."
 
 @dataclass(frozen=True)
 class Base:
-    """`container`: its id. `move`: a random word for the move, the same at both ends. Neither has a full stop."""
+    """A cached send parent, identified by the container's ID and a random move ID that both members share.
+
+    Neither ID contains a dot.
+    """
 
     pool: Driver
     container: str
@@ -29,21 +32,24 @@ class Base:
         return places.Place(self.pool, f"{_KEPT}{self.container}.{self.move}").path
 
     async def remove(self) -> None:
-        """Nothing when a move has taken it meanwhile. DriverError."""
+        """Delete the cached send parent, unless a move has claimed it in the meantime."""
         if self.path.exists():
             async with places.made(self.pool, of=self.path):
                 pass
 
 
 def kept(pool: Driver) -> list[Base]:
-    """All bases in a pool."""
+    """Return all cached send parents in a pool."""
     return [Base(pool, *place.name.split(".")[-2:]) for place in places.named(pool, _KEPT)]
 
 
 @asynccontextmanager
 async def renewing(new: Base, last: str) -> AsyncIterator[places.Place]:
-    """The place for a move, with the base of the move `last` in it if that is here. It becomes the base `new` when the
-    block succeeds. Older bases of the container go either way. DriverError."""
+    """Yield the staging directory for a move, containing the cached parent from the move `last` if it exists.
+
+    If the block succeeds, the directory becomes the cached parent `new`. The container's older ones are deleted either
+    way.
+    """
     for other in kept(new.pool):
         if other.container == new.container and other.move != last:
             await other.remove()

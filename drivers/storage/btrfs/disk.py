@@ -1,6 +1,4 @@
-"""The file systems that btrfs pools have for themselves, in a file or on a block device.
-
-Owns how they are made, found again and wiped; refuses to touch a device on which something is."""
+"""Create, find and wipe the dedicated file system of a btrfs pool, in a loop file or on a block device."""
 
 from pathlib import Path
 
@@ -10,12 +8,11 @@ from lxdnode.drivers.command import run
 from lxdnode.drivers.storage import disks
 
 KNOWN = Path("/sys/fs/btrfs")
-"""What the kernel says of the file systems that are mounted."""
+"""sysfs directory that lists the mounted btrfs file systems."""
 
 
 async def make_file(file: Path, size: int, label: str) -> None:
-    """Makes a file with a file system of `size` bytes, which takes room only as it fills; nothing when it is there.
-    DriverError."""
+    """Create a sparse file of `size` bytes with a btrfs file system, unless the file exists."""
     if await trio.Path(file).exists():
         return
     unfinished = file.with_name(f".{file.name}")
@@ -29,39 +26,45 @@ async def make_file(file: Path, size: int, label: str) -> None:
 
 
 async def make_on_device(device: Path, label: str) -> str:
-    """Makes a file system on a block device; returns its UUID, which stays when the device gets another name.
-    DriverError when anything is on the device."""
+    """Format a block device as btrfs and return the UUID, which survives device renames.
+
+    Raises:
+        DriverError: The device is not blank.
+    """
     await disks.require_blank(device)
     await _format(device, label, "--byte-count", str(disks.usable(device)))
     return await disks.probe(device, "UUID")
 
 
 async def find(device: Path, label: str) -> str:
-    """The UUID of the file system that a block device has, if it bears this label; "" for none."""
+    """Return the UUID of a device's btrfs file system if it has the given label, or else ""."""
     if await disks.probe(device, "LABEL", ("btrfs",)) != label:
         return ""
     return await disks.probe(device, "UUID", ("btrfs",))
 
 
 async def leave_end(mount_point: Path) -> None:
-    """Has a file system that somebody else has made, and that is mounted, leave the end of each of its devices as well.
-    DriverError, also when one has less than 256 MiB: the kernel makes none so small."""
+    """Shrink an adopted, mounted btrfs file system so that the end of each device is unused, as in pools created here.
+
+    Raises:
+        DriverError: Resizing failed, for example below the kernel's minimum of 256 MiB.
+    """
     for device in (KNOWN / await uuid_of(mount_point) / "devinfo").iterdir():
         await run("btrfs", "filesystem", "resize", f"{device.name}:-{disks.END}", mount_point)
 
 
 async def uuid_of(mount_point: Path) -> str:
-    """That of the file system that is mounted there, "" for none."""
+    """Return the UUID of the file system mounted at a path, or "" if there is none."""
     return await disks.ask("findmnt", "--noheadings", "--output", "UUID", "--mountpoint", str(mount_point))
 
 
 async def is_there(uuid: str) -> bool:
-    """Whether a device has the file system."""
+    """Return whether any block device has a file system with the given UUID."""
     return bool(await disks.ask("blkid", "--uuid", uuid))
 
 
 async def wipe(uuid: str) -> None:
-    """Makes a device free for others again; nothing when no device has the file system. DriverError."""
+    """Erase the signatures of the device that has the given file system UUID, if there is one."""
     if device := await disks.ask("blkid", "--uuid", uuid):
         await run("wipefs", "--all", device)
 

@@ -1,6 +1,7 @@
-"""Pools on btrfs: with a file system of their own, or in a directory of one that is there.
+"""Storage pools on btrfs, with a dedicated file system or in a directory of an existing one.
 
-Owns what volumes gain by being subvolumes; leaves the rest to the driver of plain directories."""
+The driver extends the `dir` driver with subvolume snapshots, quotas and send streams.
+"""
 
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
@@ -23,12 +24,15 @@ from lxdnode.drivers.undo import Undo
 
 logger = structlog.get_logger(__name__)
 _RECLAIM_LIMIT = 5.0
-"""Seconds to wait for the room of a large volume, which the kernel goes on to free."""
+"""Seconds to wait for a deleted volume's space. The kernel keeps freeing it afterwards."""
 
 
 class Btrfs(Dir, Sender):
-    """`source` is a directory on btrfs, the pool's own file (when nothing is given), or a block device, in whose place
-    the UUID of its file system is kept: devices change their names."""
+    """The `btrfs` storage driver.
+
+    `source` is a directory on btrfs, a loop file (the default) or a block device. A device is stored by its file system
+    UUID, because device names can change.
+    """
 
     name: ClassVar[str] = "btrfs"
     version: ClassVar[str] = os.uname().release
@@ -59,22 +63,22 @@ class Btrfs(Dir, Sender):
             undo.add(f"remove the storage pool {self.pool}", own.delete if is_new else own.unmount)
             await own.mount()
             if any(own.mount_point.iterdir()):
-                raise DriverError(f"{own.source} holds the volumes of another pool: move it away")
+                raise DriverError(f"{own.source} contains volumes of another pool. Move it away first")
             if self._uuid:
                 await disk.leave_end(own.mount_point)
         return own.config
 
     async def _make_file_system(self) -> tuple["Btrfs", bool]:
-        """The pool with the configuration to be kept, and whether its file system is new."""
+        """Create or find the pool's file system. Returns a driver with the final configuration, and whether it is new."""
         if self._uuid:
             if not await disk.is_there(self._uuid):
                 raise DriverError('invalid "source" property')
             return self, False
         if self._is_on_device:
-            if self.mount_point.is_mount():  # By a daemon that died before it could say so.
+            if self.mount_point.is_mount():  # Mounted by a daemon that died before recording the pool.
                 return self._with(source=await disk.uuid_of(self.mount_point), size=""), False
             label = f"lxd-node:{self.pool}"
-            if uuid := await disk.find(self.source, label):  # As above. `create` takes it only if it is empty.
+            if uuid := await disk.find(self.source, label):  # Likewise. `create` accepts it only if it is empty.
                 return self._with(source=uuid, size=""), False
             return self._with(source=await disk.make_on_device(self.source, label), size=""), True
         is_new, size = not self._file.exists(), self.config.get("size") or f"{disks.usual_size(self._state)}GiB"
@@ -82,13 +86,15 @@ class Btrfs(Dir, Sender):
         return self._with(source=str(self._file), size=size), is_new
 
     async def _create_in_directory(self) -> dict[str, str]:
-        """One that exists and is empty becomes a subvolume: what lies in one can be found and removed."""
+        """Create the pool in a directory. An existing empty directory is replaced by a subvolume, which can be listed
+        and deleted.
+        """
         self._check_source()
         if await disk.uuid_of(self.source):
-            raise DriverError(f'The source "{self.source}" is a whole file system: give a directory in it')
+            raise DriverError(f'The source "{self.source}" is the root of a file system. Specify a directory inside it')
         async with Undo() as undo:
             if self.source.is_dir() and not subvolumes.is_subvolume(self.source) and not any(self.source.iterdir()):
-                undo.add(f"make {self.source} again", self.source.mkdir)
+                undo.add(f"recreate {self.source}", self.source.mkdir)
                 self.source.rmdir()
             return await super().create()
 
@@ -105,8 +111,9 @@ class Btrfs(Dir, Sender):
         self._file.unlink(missing_ok=True)
 
     async def mount(self) -> None:
-        """Mounts the pool, or gives it the mount options of now. Those of a directory's file system are not the
-        pool's to change."""
+        """Mount the pool, or remount it with the current options. A directory-based pool keeps its file system's
+        options.
+        """
         if self._is_in_directory:
             await super().mount()
             return
@@ -146,7 +153,7 @@ class Btrfs(Dir, Sender):
         if await trio.to_thread.run_sync(subvolumes.is_subvolume, path):
             try:
                 await trio.to_thread.run_sync(subvolumes.delete, path)
-            except DriverError:  # The kernel wants room by the limit even to remove a subvolume that lies in it.
+            except DriverError:  # Even deleting a nested subvolume needs space within the quota.
                 await quotas.limit(path, 0)
                 await trio.to_thread.run_sync(subvolumes.delete, path)
             if _is_nearly_full(path.parent):
@@ -164,7 +171,7 @@ class Btrfs(Dir, Sender):
         return await super().copy_volume(source, target, origin=origin, still=still)
 
     async def _snapshot(self, source: Path, target: Path) -> bool:
-        """Whether the kernel could copy all: see `nesting.snapshot`."""
+        """Snapshot a subvolume including nested ones, and return whether that was possible."""
         return await trio.to_thread.run_sync(
             lambda: subvolumes.is_subvolume(source) and _snapshot_counted(source, target)
         )
@@ -183,12 +190,12 @@ class Btrfs(Dir, Sender):
         await tree.sync_names(path.parent)
 
     def _is_beside(self, other: Driver) -> bool:
-        """Whether another pool has its subvolumes in the same file system."""
+        """Return whether another pool is on the same btrfs file system."""
         own = subvolumes.file_system(self.mount_point)
         return isinstance(other, Btrfs) and subvolumes.file_system(other.mount_point) == own
 
     def _gains_by_streams(self, origin: Driver) -> bool:
-        """Within one file system, a copy shares its data with the original."""
+        """Prefer streams only between file systems. Within one, a snapshot shares its data with the original."""
         return origin.mount_point != self.mount_point and not self._is_beside(origin)
 
     async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
@@ -209,8 +216,9 @@ class Btrfs(Dir, Sender):
         if not (await trio.to_thread.run_sync(os.statvfs, self.mount_point)).f_flag & os.ST_RDONLY:
             return ""
         return (
-            f'Storage pool "{self.pool}" has become read-only, as when its disk is full or fails: see to that. Then '
-            f'run "lxd-node shutdown" and "umount {self.mount_point}" and start the daemon, or boot the host'
+            f'Storage pool "{self.pool}" has become read-only, probably because its disk is full or failing. '
+            f'Fix the cause, then run "lxd-node shutdown" and "umount {self.mount_point}" and start the '
+            "daemon again, or reboot the host"
         )
 
     async def keep_limits(self) -> None:
@@ -221,32 +229,37 @@ class Btrfs(Dir, Sender):
 
 
 def _replace(path: Path, fresh: Path, before: Path) -> None:
-    """Both in one thread, so that no cancellation comes between."""
+    """Move `path` to `before` and `fresh` to `path`, in one thread so that cancellation cannot separate the renames."""
     if path.exists():
         subvolumes.rename(path, before)
     subvolumes.rename(fresh, path)
 
 
 def _snapshot_counted(source: Path, target: Path) -> bool:
-    """Both in one thread, so that no cancellation comes between. One that was taken back has stopped the count, too."""
+    """Take a snapshot and resume quota accounting, in one thread so that cancellation cannot separate them.
+
+    A snapshot that was rolled back also stops the accounting.
+    """
     try:
         return nesting.snapshot(source, target)
     finally:
         try:
             quotas.count_on(source)
-        except DriverError as error:  # The copy is whole all the same.
-            logger.error("a pool is not counted", error=str(error))
+        except DriverError as error:  # The snapshot is still complete.
+            logger.error("failed to resume btrfs quota accounting", error=str(error))
 
 
 def _is_nearly_full(path: Path) -> bool:
-    """Whether a tenth of the file system is free at most."""
+    """Return whether at most a tenth of the file system is free."""
     space = os.statvfs(path)
     return space.f_bavail * 10 <= space.f_blocks
 
 
 async def _reclaim(path: Path) -> None:
-    """Has the kernel free what subvolumes held that are removed: by itself it begins up to 30 seconds later, and until
-    then nothing can be written to a full file system."""
+    """Make the kernel free the space of deleted subvolumes now.
+
+    Otherwise it starts up to 30 seconds later, and a full file system stays unwritable until then.
+    """
     await trio.to_thread.run_sync(subvolumes.sync, path)
     with trio.move_on_after(_RECLAIM_LIMIT):
         await run("btrfs", "subvolume", "sync", "-s", "1", path)

@@ -1,6 +1,8 @@
-"""Places: subvolumes of a pool in which streams are made and received. No document knows them.
+"""Temporary staging subvolumes in which btrfs send streams are prepared and received.
 
-Owns that a place goes with its work, or at the next start, and to which subvolume each stream is the difference."""
+They have no database record, and are deleted when their transfer ends or at the next daemon start. This module also
+chooses the parent of each incremental stream.
+"""
 
 import hashlib
 import os
@@ -21,15 +23,16 @@ from lxdnode.drivers.undo import Undo
 
 _ANY = ".streams-"
 _OWN = f"{_ANY}{uuid.uuid4().hex}-"
-"""What the names of places begin with, and those of this process."""
+"""Name prefixes of all staging subvolumes, and of those of this process."""
 NEW, OLD = "new", "old"
-"""The folders of a place: what is sent or received now, and what both ends have from before (`bases.py`). The
-subvolumes in each are named by numbers from 0 on, and those that lay in them as `_beside` says."""
+"""Directories in a staging subvolume: the current transfer, and the cached parents that both ends have. Subvolumes in
+each are numbered from 0, and nested ones are named by `_beside`.
+"""
 
 
 @dataclass(frozen=True)
 class Place:
-    """One place in a pool on btrfs. Methods raise DriverError."""
+    """A staging subvolume in a btrfs pool. Methods raise `DriverError` on failure."""
 
     pool: Driver
     name: str
@@ -39,18 +42,20 @@ class Place:
         return self.pool.path(self.volume())
 
     def volume(self, inner: Path | str = "") -> Volume:
-        """The place, or a subvolume in it, as its pool is told of it."""
+        """Return the staging subvolume, or a subvolume in it, as a `Volume` of its pool."""
         return Volume(Kind.IMAGE, str(Path(self.name, inner)))
 
     async def copy(self, volumes: Sequence[Volume], still: Still | None = None) -> list[Path]:
-        """Copies of what some volumes have now. `still` is for the last of them: see `Driver.copy_volume`."""
+        """Copy volumes into the staging subvolume and return the copies' paths. `still` applies to the last volume."""
         copies = [self.volume(f"{NEW}/{number}") for number in range(len(volumes))]
         await self.pool.copy_volumes(volumes, copies, still=still)
         return [self.pool.path(copy) for copy in copies]
 
     async def split(self, copies: Sequence[Path], fits: Callable[[Layout], bool]) -> Layout:
-        """Takes the subvolumes out of these copies, as each needs a stream of its own. They become directories instead
-        unless the receiver can be told of them (`fits`)."""
+        """Move nested subvolumes out of the copies, because each needs its own stream, and return their layout.
+
+        If `fits` says that the receiver cannot handle the layout, they become plain directories instead.
+        """
         layout = await trio.to_thread.run_sync(lambda: [list(nesting.find(copy)) for copy in copies])
         is_kept = not any(layout) or fits(layout)
         for copy in [copy for copy, inner in zip(copies, layout, strict=True) if inner]:
@@ -65,24 +70,31 @@ class Place:
         await tree.fill(copy, flat)
         await tree.sync(flat)
         await trio.to_thread.run_sync(subvolumes.delete, copy)
-        await trio.to_thread.run_sync(subvolumes.rename, flat, copy)  # It may wait: see `Dir.rename_volume`.
+        await trio.to_thread.run_sync(subvolumes.rename, flat, copy)  # A rename can block; see `Dir.rename_volume`.
 
     async def send(self, volumes: Sequence[Volume], *, flat: bool = False) -> AsyncGenerator[bytes, None]:
-        """See `Sender.send`. What is in the folder `OLD` is not sent again. `flat`: for a receiver that knows no
-        subvolumes in volumes."""
+        """Stream volumes, omitting data that is already in the cached parents.
+
+        Args:
+            flat: Convert nested subvolumes to directories, for a receiver that does not support them.
+        """
         copies = await self.copy(volumes)
         layout = await self.split(copies, lambda _layout: not flat)
         bases = await trio.to_thread.run_sync(self._bases, volumes, copies)
         if any(layout):
             yield streams.announce(layout)
         for path, base in await trio.to_thread.run_sync(seal, copies, bases, layout):
-            async with aclosing(streams.send(path, base)) as blocks:  # Nothing that is being sent can be removed.
+            # A subvolume cannot be deleted while it is being sent.
+            async with aclosing(streams.send(path, base)) as blocks:
                 async for block in blocks:
                     yield block
 
     def _bases(self, volumes: Sequence[Volume], copies: Sequence[Path]) -> list[Path | None]:
-        """What is closest to each copy. For a snapshot that came with the last move, that is what it was made of. Newer
-        snapshots and the container follow each other, beginning at the container as it came."""
+        """Choose the send parent of each copy.
+
+        A snapshot that arrived with the last move uses its cached original. Newer snapshots and the container form a
+        chain that starts at the cached container.
+        """
         old = sorted((one for one in (self.path / OLD).glob("*") if not one.suffix), key=lambda path: int(path.name))
         of_snapshots = {subvolumes.identify(path).uuid: path for path in old[:-1]}
         bases, newest = list[Path | None](), old[-1] if old else None
@@ -93,7 +105,7 @@ class Place:
         return bases
 
     async def receive(self, volumes: Sequence[Volume], chunks: AsyncIterator[bytes]) -> None:
-        """See `Sender.receive`. No volume is left when it fails."""
+        """Create volumes from send streams. On failure, none of them is left behind."""
         for base in list((self.path / OLD).glob("*")):
             await trio.to_thread.run_sync(subvolumes.mark_received, base)
         received, layout = await streams.receive(chunks, self.path, NEW, len(volumes))
@@ -106,18 +118,21 @@ class Place:
 
 
 def _beside(volume: Path, inner: Inner) -> Path:
-    """Where a subvolume is while it is out of its volume. Nobody else chooses that name."""
+    """Return the path of a nested subvolume while it is outside its volume. The name is a hash, so users cannot choose
+    it.
+    """
     return volume.with_name(f"{volume.name}.{hashlib.sha256(os.fsencode(inner.path)).hexdigest()}")
 
 
 def seal(
     paths: Sequence[Path], bases: Sequence[Path | None] = (), layout: Layout = ()
 ) -> list[tuple[Path, Path | None]]:
-    """Makes subvolumes read-only, as they must be to be sent. Returns each with its base, by default the one before it.
-    After each come those that `Place.split` took out of it, with what lay at the same path in its base.
+    """Make subvolumes read-only for sending, and pair each with its send parent. Blocks on the disk.
 
-    A base of another origin is left out, such as one that was copied file by file: the kernel would take files with the
-    same number for the same. DriverError. Waits for the disk."""
+    The parent defaults to the previous subvolume. Each is followed by its nested subvolumes, whose parents are those at
+    the same path in its own parent. An unrelated parent, such as a file-by-file copy, is dropped, because the kernel
+    would treat equal inode numbers as the same file.
+    """
     pairs = list[tuple[Path, Path | None]]()
     for path, base, inner in zip(paths, bases or [None, *paths], layout or [()] * len(paths), strict=False):
         pairs += [(path, base), *((_beside(path, one), base and _beside(base, one)) for one in inner)]
@@ -132,8 +147,11 @@ def _is_akin(base: Path, path: Path) -> bool:
 
 @asynccontextmanager
 async def made(pool: Driver, of: Path | None = None) -> AsyncIterator[Place]:
-    """A place during the block. It is empty, or it is the subvolume `of`, which loses its name before any other task
-    runs. DriverError."""
+    """Yield a staging subvolume that is deleted after the `async with` block.
+
+    Args:
+        of: Existing subvolume to use instead of an empty one. It is renamed before any other task can run.
+    """
     place = Place(pool, f"{_OWN}{uuid.uuid4().hex}")
     try:
         if of is None:
@@ -147,12 +165,12 @@ async def made(pool: Driver, of: Path | None = None) -> AsyncIterator[Place]:
 
 
 def named(pool: Driver, beginning: str) -> list[Place]:
-    """The places of a pool whose names begin so."""
+    """Return a pool's staging subvolumes whose names start with a prefix."""
     return [Place(pool, path.name) for path in pool.path(Volume(Kind.IMAGE, "")).glob(f"{beginning}*")]
 
 
 async def tidy(pool: Driver) -> None:
-    """Removes the places that a daemon which died has left. DriverError."""
+    """Delete the staging subvolumes that a previous daemon process left behind."""
     for place in named(pool, _ANY):
         if not place.name.startswith(_OWN):
             await pool.delete_volume(place.volume())

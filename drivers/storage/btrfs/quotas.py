@@ -1,7 +1,8 @@
-"""What a btrfs subvolume occupies, and how much that may be.
+"""Report and limit the size of btrfs volumes with qgroups.
 
-Owns the words of the tool, and the qgroup of level 1 in which a volume is counted with the subvolumes in it; refuses to
-switch the counting on before somebody wants a limit: it makes a file system with many snapshots slow."""
+A volume and its nested subvolumes share a level-1 qgroup. Quotas are enabled only when the first limit is set, because
+they slow down a file system with many snapshots.
+"""
 
 import errno
 import fcntl
@@ -19,21 +20,22 @@ from lxdnode.drivers.storage.btrfs import disk, nesting, subvolumes
 _CREATE, _ASSIGN, _RESCAN, _WAIT = 0x4010942A, 0x40189429, 0x4040942C, 0x942E
 _LEVEL = 1 << 48
 _OURS = 0x4C << 40
-"""The id of a group is this and the number of its volume. The file system may have groups of its administrator."""
+"""Added to a volume's subvolume ID to form its qgroup ID, to avoid the administrator's own qgroups."""
 _LOOKS = 20
-"""How often the subvolumes in a volume are listed: a container that runs can move one past a single look."""
+"""Times to list a volume's nested subvolumes. A running container could hide one from a single pass by moving it."""
 
 
 async def usage(path: Path) -> int | None:
-    """Bytes that count towards the limit of a subvolume; None where nobody counts. DriverError."""
+    """Return the bytes that count towards a subvolume's quota, or None if quotas are disabled."""
     return await trio.to_thread.run_sync(_counted, path)
 
 
 async def limit(path: Path, size: int) -> None:
-    """Limits all bytes of a subvolume, with those that lie in it now; 0 lifts the limit. DriverError.
+    """Limit a subvolume, together with its current nested subvolumes, to `size` bytes. 0 removes the limit.
 
-    Those that it shares count too, unlike with LXD 5: whoever can write into two would let them share all. The tool is
-    given the folder that holds the subvolume: it writes into what it is given, which may have no room by this limit."""
+    Unlike in LXD 5, shared extents count too, or a user with two volumes could share everything between them. `btrfs
+    qgroup limit` is run on the parent directory, because it writes to its argument, which may be over quota.
+    """
     before = await trio.to_thread.run_sync(_figure, path, "max_referenced")
     if not size and not before:
         return
@@ -49,33 +51,37 @@ async def limit(path: Path, size: int) -> None:
 
 
 def tidy(path: Path) -> None:
-    """Removes the groups of a file system whose volumes have gone, and ends a count that a daemon which died has left
-    undone. DriverError. Waits for the disk."""
+    """Delete the qgroups of deleted volumes, and finish a rescan that a previous daemon left undone. Blocks."""
     folder = _figures(path)
     ids = [int(one.name.removeprefix("1_")) for one in folder.glob("1_*")]
     if ours := [id - _OURS for id in ids if _OURS <= id < _OURS + (1 << 40)]:
-        with subvolumes.failing(f"The limits in {path} cannot be read"), subvolumes.opened(path) as top:
+        with subvolumes.failing(f"Failed to clean up the btrfs quotas in {path}"), subvolumes.opened(path) as top:
             for number in ours:
                 if not (folder / f"0_{number}").exists():
-                    with suppress(OSError):  # The kernel has yet to free a subvolume that lay in it.
+                    with suppress(OSError):  # The kernel has not yet freed one of its member subvolumes.
                         fcntl.ioctl(top, _CREATE, struct.pack("QQ", 0, _LEVEL + _OURS + number))
             if _read(folder / "inconsistent"):
                 _count_again(top)
 
 
 def count_on(path: Path) -> None:
-    """Follows each snapshot of a volume. At that of one which has a group, the kernel stops counting the whole file
-    system, and no limit in it holds until it has counted again. That is begun here, and not waited for. DriverError."""
+    """Start a quota rescan, without waiting for it, if a snapshot of the volume has made one necessary.
+
+    Call this after every snapshot. Snapshotting a volume that has a qgroup stops accounting for the entire file system,
+    and no limit is enforced until the rescan.
+    """
     if _read(_figures(path) / "inconsistent") and _has_group(path, subvolumes.identify(path).number):
-        with subvolumes.failing(f"The limits beside {path} do not hold"), subvolumes.opened(path.parent) as folder:
+        with (
+            subvolumes.failing(f"Failed to rescan the btrfs quotas of the file system that contains {path}"),
+            subvolumes.opened(path.parent) as folder,
+        ):
             _begin_count(folder)
 
 
 def resume(path: Path) -> None:
-    """Has the kernel count a file system again if it has stopped for another reason, such as the removal of a very
-    large snapshot. Does not wait for a count. DriverError."""
+    """Start a quota rescan, without waiting for it, if accounting has stopped, such as after deleting a huge snapshot."""
     if _read(_figures(path) / "inconsistent"):
-        with subvolumes.failing(f"The limits in {path} do not hold"), subvolumes.opened(path) as folder:
+        with subvolumes.failing(f"Failed to rescan the btrfs quotas in {path}"), subvolumes.opened(path) as folder:
             _rescan(folder)
 
 
@@ -84,11 +90,14 @@ def _has_group(path: Path, number: int) -> bool:
 
 
 def _gather(path: Path, number: int) -> bool:
-    """Has a volume and the subvolumes in it in one group, if there are any; whether it has a group."""
+    """Put a volume and its nested subvolumes, if any, into one qgroup. Returns whether the volume has such a qgroup."""
     inner = {one for _look in range(_LOOKS) for one in nesting.numbers(path)}
     if not inner:
         return _has_group(path, number)
-    with subvolumes.failing(f"The subvolumes in {path} cannot be limited"), subvolumes.opened(path.parent) as folder:
+    with (
+        subvolumes.failing(f"Failed to apply the quota to the subvolumes in {path}"),
+        subvolumes.opened(path.parent) as folder,
+    ):
         fcntl.ioctl(folder, _WAIT)
         if _assign(folder, [number, *inner], _LEVEL + _OURS + number):
             _count_again(folder)
@@ -97,7 +106,7 @@ def _gather(path: Path, number: int) -> bool:
 
 
 def _assign(folder: int, numbers: Sequence[int], group: int) -> bool:
-    """Whether the kernel has lost count by it, as it does when one of them shares data."""
+    """Assign subvolumes to a qgroup, and return whether a rescan is needed, as it is if one of them shares data."""
     is_lost = False
     with suppress(FileExistsError):
         fcntl.ioctl(folder, _CREATE, struct.pack("QQ", 1, group))
@@ -113,7 +122,7 @@ def _count_again(folder: int) -> None:
 
 
 def _begin_count(folder: int) -> None:
-    """A count that is under way may have passed what has changed."""
+    """Start a new quota rescan after any running one, which may already have passed the changed data."""
     fcntl.ioctl(folder, _WAIT)
     _rescan(folder)
 
@@ -122,7 +131,7 @@ def _rescan(folder: int) -> None:
     try:
         fcntl.ioctl(folder, _RESCAN, bytes(64))
     except OSError as error:
-        if error.errno != errno.EINPROGRESS:  # Somebody else has begun it.
+        if error.errno != errno.EINPROGRESS:  # Another rescan has already started.
             raise
 
 
@@ -136,7 +145,7 @@ def _figure(path: Path, name: str) -> int | None:
 
 
 def _figures(path: Path) -> Path:
-    """Where the kernel has them. The tool would read those of all subvolumes for one."""
+    """Return the sysfs directory of a file system's qgroups. The `btrfs` command would read all qgroups to report one."""
     return disk.KNOWN / subvolumes.file_system(path) / "qgroups"
 
 

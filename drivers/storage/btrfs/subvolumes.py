@@ -1,7 +1,9 @@
-"""Subvolumes of btrfs, by the kernel's own calls.
+"""Manage btrfs subvolumes with ioctls.
 
-Owns the calls; refuses to know pools and volumes. What a container has made in its volume is reached by number, never
-by a path: somebody may still have a directory of it open, and put a link in the way. A call may wait for the disk."""
+Subvolumes that a container created are opened by ID, never by path, because a process may still hold a directory open
+and plant a symlink. Calls may block on the disk. Functions that take a path raise `DriverError`; those that take a
+descriptor raise `OSError`.
+"""
 
 import ctypes
 import errno
@@ -29,7 +31,7 @@ _CHILDREN, _DESCRIBE = 0xD000943D, 0x81F8943C
 _CHILD = struct.Struct("QQ")
 _COUNT_AT, _DESCRIPTION_SIZE = 4088, 504
 _DESCRIPTION = struct.Struct("Q256sQQ")
-"""The number of a subvolume, its name, the subvolume that it lies in, and the directory there."""
+"""A subvolume's ID, name, parent subvolume ID and parent directory inode."""
 _IDENTITY = struct.Struct("Q288x16s16s16sQ")
 _SET_RECEIVED, _RECEIVED = 0xC0C89425, struct.Struct("16sQ176x")
 _DESCRIBE_ALL, _FILE_SYSTEM = 0x8400941F, struct.Struct("16x16s992x")
@@ -38,18 +40,23 @@ _HANDLE = struct.Struct("=IiQQI")
 _HANDLE_SIZE, _HANDLE_TYPE = 20, 0x4D
 _SEARCH, _INODE, _ANY = 0xD0009411, 1, 2**64 - 1
 _QUESTION = struct.Struct("7Q3I4028x")
-"""A subvolume; the least and most of inode, offset, transaction and kind of item; how many items are wanted."""
+"""Tree search key: subvolume; minimum and maximum inode, offset, transaction and item type; number of items."""
 _GENERATION = struct.Struct("<136xI")
 _TOP = 256
-"""The inode number of the top directory of each subvolume."""
+"""Inode number of every subvolume's top directory."""
 _libc = ctypes.CDLL(None, use_errno=True)
 _STATX, _NO_LINK, _BIRTH = struct.Struct("80xqI164x"), 0x100, 0x800
-"""Of `struct statx` the time of birth; its flag for a link itself, and the one that asks for that time."""
+"""The birth time in `struct statx`, AT_SYMLINK_NOFOLLOW and STATX_BTIME."""
 
 
 class Identity(NamedTuple):
-    """`parent`: the UUID of the subvolume of which this one is a snapshot. `received`: that of the one which was
-    sent to make it. Both are zeros for none. `changed`: the transaction of its last change."""
+    """The IDs of a btrfs subvolume. Absent UUIDs are all zeros.
+
+    Attributes:
+        parent: UUID of the subvolume that this one is a snapshot of.
+        received: UUID of the sent subvolume that this one was received from.
+        changed: Transaction ID of the last change.
+    """
 
     number: int
     uuid: bytes
@@ -59,20 +66,20 @@ class Identity(NamedTuple):
 
 
 def identify(path: Path) -> Identity:
-    """Which subvolume a directory is in. DriverError."""
-    with failing(f"The btrfs subvolume {path} cannot be read"), opened(path) as descriptor:
+    """Return the IDs of the subvolume that contains a directory."""
+    with failing(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
         return Identity(*_IDENTITY.unpack_from(fcntl.ioctl(descriptor, _DESCRIBE, bytes(_DESCRIPTION_SIZE))))
 
 
 def file_system(path: Path) -> str:
-    """The UUID of the btrfs that a directory is in. DriverError."""
-    with failing(f"The btrfs subvolume {path} cannot be read"), opened(path) as descriptor:
+    """Return the UUID of the btrfs file system that contains a directory."""
+    with failing(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
         [found] = _FILE_SYSTEM.unpack(fcntl.ioctl(descriptor, _DESCRIBE_ALL, bytes(_FILE_SYSTEM.size)))
     return str(UUID(bytes=found))
 
 
 def is_in_btrfs(path: Path) -> bool:
-    """Whether a directory lies in a btrfs, at whatever place."""
+    """Return whether a directory is on a btrfs file system."""
     try:
         file_system(path)
     except DriverError:
@@ -81,15 +88,17 @@ def is_in_btrfs(path: Path) -> bool:
 
 
 def is_subvolume(path: Path) -> bool:
-    """Whether a directory of a btrfs is the top of a subvolume."""
+    """Return whether a directory on btrfs is the top of a subvolume."""
     return is_directory(path) and path.stat().st_ino == _TOP
 
 
 def born(path: Path) -> tuple[int, int]:
-    """When the top directory of a subvolume was made, in seconds and nanoseconds. Snapshots of one origin, however far
-    apart, have the same. DriverError."""
+    """Return the birth time of a subvolume's top directory as (seconds, nanoseconds).
+
+    It is the same for all snapshots that descend from one subvolume.
+    """
     answer = ctypes.create_string_buffer(_STATX.size)
-    with failing(f"The btrfs subvolume {path} cannot be read"):
+    with failing(f"Failed to read btrfs subvolume {path}"):
         if _libc.statx(-1, os.fsencode(path.absolute()), _NO_LINK, _BIRTH, answer):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     seconds, nanoseconds = _STATX.unpack(answer)
@@ -97,70 +106,68 @@ def born(path: Path) -> tuple[int, int]:
 
 
 def has_others(path: Path) -> bool:
-    """Whether subvolumes lie in one: the root user of a container may have made some. DriverError."""
-    with failing(f"The btrfs subvolume {path} cannot be read"), opened(path) as descriptor:
+    """Return whether a subvolume contains nested subvolumes, which container root may have created."""
+    with failing(f"Failed to read btrfs subvolume {path}"), opened(path) as descriptor:
         return next(_children(descriptor), None) is not None
 
 
 def create(path: Path) -> None:
-    """Makes an empty subvolume. DriverError."""
-    with failing(f"The btrfs subvolume {path} cannot be made"), opened(path.parent) as parent:
+    """Create an empty btrfs subvolume."""
+    with failing(f"Failed to create btrfs subvolume {path}"), opened(path.parent) as parent:
         _change(parent, _CREATE, _BY_NAME.pack(0, os.fsencode(path.name)))
 
 
 def snapshot(source: Path, target: Path) -> None:
-    """Makes a subvolume with the content that another one has at this moment, but for the subvolumes in it.
-    DriverError."""
-    said = failing(f"The btrfs subvolume {target} cannot be made")
+    """Snapshot a btrfs subvolume, without its nested subvolumes."""
+    said = failing(f"Failed to create btrfs subvolume {target}")
     with said, opened(source) as descriptor, opened(target.parent) as parent:
         snapshot_at(descriptor, parent, target.name)
 
 
 def snapshot_at(subvolume: int, directory: int, name: str) -> None:
-    """The same of an open subvolume, in an open directory. OSError."""
+    """Snapshot an open subvolume into an open directory."""
     _change(directory, _SNAPSHOT, _OF_ANOTHER.pack(subvolume, 0, 0, b"", os.fsencode(name)))
 
 
 def seal(path: Path) -> None:
-    """Makes a subvolume read-only. DriverError."""
-    with failing(f"The btrfs subvolume {path} cannot be made read-only"), opened(path) as descriptor:
+    """Make the btrfs subvolume at a path read-only."""
+    with failing(f"Failed to make btrfs subvolume {path} read-only"), opened(path) as descriptor:
         set_read_only(descriptor, True)
 
 
 def mark_received(path: Path) -> None:
-    """Lets a read-only subvolume that was sent from here pass for one that was received. `btrfs receive` copies data
-    only from such ones. DriverError."""
+    """Mark a sent read-only subvolume as received, because `btrfs receive` accepts only those as parents."""
     own = identify(path)
     if not any(own.received):
-        with failing(f"The btrfs subvolume {path} cannot be marked"), opened(path) as descriptor:
+        with failing(f"Failed to mark btrfs subvolume {path} as received"), opened(path) as descriptor:
             set_read_only(descriptor, False)
             fcntl.ioctl(descriptor, _SET_RECEIVED, _RECEIVED.pack(own.uuid, own.changed))
         seal(path)
 
 
 def rename(path: Path, new: Path) -> None:
-    """Gives a subvolume, or a folder of them, another name. DriverError."""
-    with failing(f"{path} cannot be renamed"), inode_flags.suspended(path):
+    """Rename a subvolume, or a directory of subvolumes, even if it is immutable."""
+    with failing(f"Failed to rename {path}"), inode_flags.suspended(path):
         path.rename(new)
 
 
 def sync(path: Path) -> None:
-    """Has all on the disk that was written to the file system before. DriverError."""
-    with failing(f"The btrfs subvolume {path} cannot be written to the disk"), opened(path) as descriptor:
+    """Flush the btrfs file system that contains a path to disk."""
+    with failing(f"Failed to sync btrfs subvolume {path}"), opened(path) as descriptor:
         fcntl.ioctl(descriptor, _SYNC)
 
 
 def delete(path: Path) -> None:
-    """Removes a subvolume, and those that lie in it. DriverError."""
+    """Delete a btrfs subvolume and all subvolumes nested in it."""
     delete_below(path)
-    with failing(f"The btrfs subvolume {path} cannot be removed"), opened(path.parent) as parent:
+    with failing(f"Failed to delete btrfs subvolume {path}"), opened(path.parent) as parent:
         inode_flags.clear(path)
         _change(parent, _DESTROY, _BY_NAME.pack(0, os.fsencode(path.name)))
 
 
 def delete_below(path: Path) -> None:
-    """Removes the subvolumes that lie in a directory, however deep; nothing on another file system. DriverError."""
-    with failing(f"The btrfs subvolumes in {path} cannot be removed"), opened(path) as top:
+    """Delete all subvolumes under a directory, at any depth. Does nothing on other file systems."""
+    with failing(f"Failed to delete the btrfs subvolumes in {path}"), opened(path) as top:
         found = list(inside(top))
         _make_writable(top, found)
         for number in reversed(found):
@@ -172,9 +179,9 @@ def delete_below(path: Path) -> None:
 
 
 def _make_writable(top: int, found: list[int]) -> None:
-    """Nothing goes from one that is read-only."""
+    """Make subvolumes writable, since nothing can be deleted from a read-only one."""
     if os.fstat(top).st_ino == _TOP:
-        with suppress(OSError):  # Other file systems have this number too.
+        with suppress(OSError):  # Other file systems use this inode number too.
             set_read_only(top, False)
     for number in found:
         with by_number(top, number) as subvolume:
@@ -182,17 +189,17 @@ def _make_writable(top: int, found: list[int]) -> None:
 
 
 def is_read_only(subvolume: int) -> bool:
-    """Of an open subvolume. OSError."""
+    """Return whether an open subvolume is read-only."""
     return bool(struct.unpack("Q", fcntl.ioctl(subvolume, _GET_FLAGS, bytes(8)))[0] & _READ_ONLY)
 
 
 def set_read_only(subvolume: int, value: bool) -> None:
-    """Of an open subvolume. OSError."""
+    """Set or clear the read-only flag of an open subvolume."""
     fcntl.ioctl(subvolume, _SET_FLAGS, struct.pack("Q", _READ_ONLY if value else 0))
 
 
 def locate(subvolume: int) -> tuple[int, str]:
-    """The number of the subvolume in which an open one lies, and its path there. OSError, also for a very long one."""
+    """Return the ID of an open subvolume's parent subvolume, and its path there. Fails for very long paths."""
     _number, name, above, directory = _describe(subvolume)
     answer = bytearray(_WAY.pack(above, directory, b""))
     fcntl.ioctl(subvolume, _LOOK_UP, answer)
@@ -200,8 +207,7 @@ def locate(subvolume: int) -> tuple[int, str]:
 
 
 def inside(top: int) -> Iterator[int]:
-    """The numbers of the subvolumes in an open directory, each after the one in which it lies; none on another file
-    system. OSError."""
+    """Yield the IDs of all subvolumes under an open directory, parents first. Empty on other file systems."""
     try:
         found = _below(top)
     except OSError as error:
@@ -215,15 +221,14 @@ def inside(top: int) -> Iterator[int]:
 
 
 def _below(top: int) -> list[int]:
-    """The subvolumes in an open directory, without those that lie in them."""
+    """Return the IDs of the subvolumes under an open directory, excluding those nested in them."""
     own, inode = _describe(top)[0], os.fstat(top).st_ino
     known = {_TOP: False, inode: True}
     return [child for child, directory in _children(top) if inode == _TOP or _is_below(top, own, directory, known)]
 
 
 def _is_below(top: int, subvolume: int, directory: int, known: dict[int, bool]) -> bool:
-    """Whether a directory of a subvolume is the one that is open as `top`, or lies in it. `known`: by the number of a
-    directory, where that is clear."""
+    """Return whether a directory inode is `top` or is under it. `known` caches the result by inode number."""
     way = []
     while directory not in known:
         way.append(directory)
@@ -234,16 +239,16 @@ def _is_below(top: int, subvolume: int, directory: int, known: dict[int, bool]) 
 
 
 def _above(directory: int) -> int:
-    """The number of the directory above; the top when this is where a mount begins."""
+    """Return the inode number of a directory's parent, or that of the subvolume's top at a mount boundary."""
     try:
         above = os.stat("..", dir_fd=directory)
-    except FileNotFoundError:  # It lies outside of what is mounted.
+    except FileNotFoundError:  # The parent is outside the mount.
         return _TOP
     return above.st_ino if above.st_dev == os.fstat(directory).st_dev else _TOP
 
 
 def _children(descriptor: int) -> Iterator[tuple[int, int]]:
-    """(subvolume, directory in which it lies) of each one in an open subvolume, without those that lie in them."""
+    """Yield (subvolume ID, parent directory inode) for each direct child of an open subvolume."""
     first, is_whole = 0, False
     while not is_whole:
         answer = bytearray(_COUNT_AT + 8)
@@ -256,7 +261,7 @@ def _children(descriptor: int) -> Iterator[tuple[int, int]]:
 
 
 def _ask_for_children(descriptor: int, answer: bytearray) -> bool:
-    """Whether the answer has room for all."""
+    """Fill a buffer with child subvolume entries, and return whether all remaining ones fit."""
     try:
         fcntl.ioctl(descriptor, _CHILDREN, answer)
     except OSError as error:
@@ -274,12 +279,12 @@ def _describe(subvolume: int) -> tuple[int, bytes, int, int]:
 
 
 def _change(parent: int, request: int, arguments: bytes) -> None:
-    fcntl.ioctl(parent, request, bytearray(arguments))  # Python takes no more than 1024 bytes that are fixed.
+    fcntl.ioctl(parent, request, bytearray(arguments))  # `fcntl.ioctl` limits immutable buffers to 1024 bytes.
 
 
 @contextmanager
 def opened(path: Path) -> Iterator[int]:
-    """The top of a volume, or a directory that holds volumes. OSError."""
+    """Yield a descriptor of a volume's top directory or of a directory of volumes, without following a symlink."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         yield descriptor
@@ -289,7 +294,7 @@ def opened(path: Path) -> Iterator[int]:
 
 @contextmanager
 def by_number(filesystem: int, subvolume: int, directory: int = _TOP) -> Iterator[int]:
-    """A directory of a subvolume of the file system on which a descriptor is. OSError."""
+    """Open a directory by subvolume ID and inode number, on the file system of the descriptor `filesystem`."""
     handle = _HANDLE.pack(
         _HANDLE_SIZE, _HANDLE_TYPE, directory, subvolume, _generation(filesystem, subvolume, directory)
     )
@@ -303,7 +308,7 @@ def by_number(filesystem: int, subvolume: int, directory: int = _TOP) -> Iterato
 
 
 def _generation(filesystem: int, subvolume: int, inode: int) -> int:
-    """What the handle of an inode has besides its numbers. Only from Linux 6.2 on does 0 stand for any."""
+    """Return an inode's generation, which its file handle needs. 0 is a wildcard only from Linux 6.2 on."""
     answer = bytearray(_QUESTION.pack(subvolume, inode, inode, 0, 0, 0, _ANY, _INODE, _INODE, 1))
     fcntl.ioctl(filesystem, _SEARCH, answer)
     return int(_GENERATION.unpack_from(answer)[0])
@@ -311,7 +316,7 @@ def _generation(filesystem: int, subvolume: int, inode: int) -> int:
 
 @contextmanager
 def failing(words: str) -> Iterator[None]:
-    """Makes a DriverError that begins with some words of an OSError."""
+    """Convert an `OSError` into a `DriverError` whose message starts with `words`."""
     try:
         yield
     except OSError as error:

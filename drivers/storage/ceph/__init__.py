@@ -1,1 +1,1 @@
-"""The `ceph` driver: volumes are RBD images, which all members see."""
+"""The `ceph` storage driver. Volumes are RBD images that all members can access."""

@@ -1,6 +1,4 @@
-"""The tools of Ceph, for one OSD pool.
-
-Owns as whom they ask which cluster, and that they end when nobody answers; refuses to know what they are asked."""
+"""Run `ceph`, `rbd` and `rados` for one OSD pool, with the configured cluster, user and timeouts."""
 
 import errno
 import json
@@ -16,48 +14,53 @@ from lxdnode.drivers.errors import DriverError
 from lxdnode.drivers.storage.base import Resources
 
 _PATIENCE = 10
-"""Seconds for a monitor to answer."""
+"""Seconds to wait for a Ceph monitor."""
 LIMIT = 300.0
-"""Seconds for what is short: the disks (OSDs) may be away while the monitors answer."""
+"""Timeout in seconds for short commands. OSDs can be down while the monitors still respond."""
 SILENT = 40.0
-"""Seconds after which Ceph has noticed that a client is gone."""
+"""Seconds until Ceph notices that a client is gone."""
 _SILENCE = "timed out"
 NO_IMAGE = "(2) No such file"
-"""What errors say of an image that is not there."""
+"""Text in the error message for a missing RBD image."""
 
 
 @dataclass(frozen=True)
 class Access:
-    """`pool`: the name of the OSD pool. Methods raise DriverError with the tool's words."""
+    """Runs Ceph commands as one user on the OSD pool `pool`. Methods raise `DriverError` if a command fails."""
 
     cluster: str
     user: str
     pool: str
 
     def image(self, name: str) -> str:
-        """An image as `rbd` takes it."""
+        """Return the `POOL/NAME` specification of an RBD image."""
         return f"{self.pool}/{name}"
 
     async def rbd(self, *words: str, limit: float | None = LIMIT, allowed: int = 0) -> str:
-        """`limit`: None for what takes as long as there are data. `allowed`: a status that is no failure."""
+        """Run `rbd` and return its output.
+
+        Args:
+            limit: Timeout in seconds, or None for commands whose duration depends on the amount of data.
+            allowed: An additional exit code that counts as success.
+        """
         return await self._ask("rbd", f"--client-mount-timeout={_PATIENCE}", *words, limit=limit, allowed=allowed)
 
     async def rbd_json(self, *words: str) -> Any:
-        """What `rbd` says, as data."""
+        """Run `rbd` and return its parsed JSON output."""
         return json.loads(await self.rbd(*words, "--format", "json"))
 
     async def survey(self) -> Any:
-        """All images and their snapshots, with their origins, but half ones, which cannot be opened."""
+        """List all RBD images and snapshots with their parents, except incomplete images that cannot be opened."""
         return json.loads(await self.rbd("ls", "--long", self.pool, "--format", "json", allowed=errno.ENOENT) or "[]")
 
     async def remove_object(self, name: str) -> None:
-        """Removes one of the objects of which images are made."""
+        """Delete one RADOS object from the OSD pool."""
         await self._ask("rados", f"--client-mount-timeout={_PATIENCE}", "rm", "--pool", self.pool, name, limit=LIMIT)
 
     def piping(
         self, *words: str, stdin: int = DEVNULL, stdout: int = DEVNULL
     ) -> AbstractAsyncContextManager[trio.Process]:
-        """`rbd` while it reads or writes a stream: see `command.running`."""
+        """Run `rbd` while the `async with` block streams its input or output."""
         own = (*self._tool("rbd"), f"--client-mount-timeout={_PATIENCE}")
         return running(*own, *words, "--no-progress", name=f"rbd {words[0]}", stdin=stdin, stdout=stdout)
 
@@ -65,7 +68,7 @@ class Access:
         return (name, "--cluster", self.cluster, "--id", self.user)
 
     async def ceph(self, *words: str) -> str:
-        """Asks the monitors."""
+        """Run `ceph` and return its output."""
         return await self._ask("ceph", f"--connect-timeout={_PATIENCE}", *words, limit=LIMIT)
 
     async def _ask(self, tool: str, *words: str, limit: float | None, allowed: int = 0) -> str:
@@ -76,11 +79,12 @@ class Access:
             if _SILENCE not in str(error):
                 raise
         raise DriverError(
-            f'No monitor of the Ceph cluster "{self.cluster}" answers client.{self.user}: see whether it runs, whether '
-            f"/etc/ceph/{self.cluster}.conf has its addresses, and whether there is a keyring of this user"
+            f'No monitor of the Ceph cluster "{self.cluster}" responds to client.{self.user}. Check that the '
+            f"cluster is running, that /etc/ceph/{self.cluster}.conf has its addresses, and that this user "
+            "has a keyring"
         )
 
     async def resources(self) -> Resources:
-        """How full the cluster is."""
+        """Return the used and total raw capacity of the Ceph cluster."""
         stats = json.loads(await self.ceph("df", "--format", "json"))["stats"]
         return Resources(stats["total_used_raw_bytes"], stats["total_bytes"])

@@ -1,8 +1,9 @@
-"""RBD images as block devices of this host, each on one host at a time.
+"""Map RBD images as block devices, with locks that allow only one host at a time.
 
-Owns the locks that see to it: two hosts that write into one file system destroy it. A lock names the kernel's client
-that has the image. It stays when that host dies, and whoever takes the image over has Ceph shut this client out first,
-so that nothing of it arrives later, when its network is mended."""
+Two hosts writing to one file system would corrupt it. Each lock names the kernel client that has mapped the image, and
+survives if that host dies. A host that takes the image over first blocklists the old client, so that its writes cannot
+arrive after its network recovers.
+"""
 
 import os
 import re
@@ -23,16 +24,18 @@ _BUSY = re.compile(r"Device or resource busy")
 _TAKEN = "already held"
 _LONGEST_NOTE = 255
 _AN_HOUR, _A_YEAR = "3600", str(365 * 24 * 3600)
-"""Seconds for which a client is shut out. What it has not written yet may wait for as long as its host runs."""
+"""Blocklist durations in seconds. A client's pending writes can survive for as long as its host runs."""
 
 
 async def require() -> None:
-    """DriverError on a kernel that cannot use images."""
+    """Load the `rbd` kernel module if necessary, or raise `DriverError`."""
     if not _is_able():
         try:
             await run("modprobe", "rbd")
         except DriverError:
-            raise DriverError("This kernel has no rbd (modprobe rbd), which storage pools on Ceph need") from None
+            raise DriverError(
+                "Ceph storage pools need the rbd kernel module, which could not be loaded (modprobe rbd)"
+            ) from None
 
 
 def _is_able() -> bool:
@@ -41,22 +44,28 @@ def _is_able() -> bool:
 
 @dataclass(frozen=True)
 class Devices:
-    """Those of this member, by the names of their images. Methods raise DriverError.
+    """This member's mapped RBD devices, by image name. Methods raise `DriverError` on failure.
 
-    `notes`: a directory with links to those that are ours, since another member may run on this host. What a link from
-    before a reboot leads to is another image, or nothing."""
+    Attributes:
+        notes: Directory of symlinks to this member's devices, since another member may run on the same host. After a
+            reboot, a symlink may point to another image or to nothing.
+    """
 
     access: Access
     notes: Path
 
     async def open(self, name: str) -> Path:
-        """Has an image as a device. DriverError while another host has it."""
+        """Map and lock an RBD image, and return its device.
+
+        Raises:
+            DriverError: Another host is using the image.
+        """
         if device := self._own(name):
             return device
         device = next(filter(_is_idle, self._mapped(name)), None) or await self._map(name)
         try:
             while await self._lock(name, _client(device)):
-                # The disks learn of who was shut out from a client that knows: the next one does.
+                # Remap, because OSDs learn the new blocklist from a client that has it.
                 await _unmap(device)
                 device = await self._map(name)
         except BaseException:
@@ -70,17 +79,17 @@ class Devices:
         return device
 
     def _own(self, name: str) -> Path | None:
-        """The device of an image that this member has."""
+        """Return the device through which this member has mapped an image, or None."""
         link = self.notes / _note_of(name)
         return next((device for device in self._mapped(name) if _is_link_to(link, device)), None)
 
     async def is_open(self, name: str) -> bool:
-        """Whether this member has an image as a device, and nobody has taken it over since."""
+        """Return whether this member has mapped an image and still holds its lock."""
         device = self._own(name)
         return device is not None and _client(device) in await self._holders(name)
 
     async def close(self, name: str) -> None:
-        """Gives the device of an image back, from which nothing is mounted; nothing when there is none."""
+        """Unmap and unlock an image if it is mapped. Its file system must be unmounted."""
         link = self.notes / _note_of(name)
         own = [device for device in self._mapped(name) if _is_link_to(link, device) or _is_idle(device)]
         for device in own:
@@ -90,51 +99,57 @@ class Devices:
         link.unlink(missing_ok=True)
 
     async def close_all(self) -> None:
-        """Gives all back."""
+        """Unmap and unlock all of this member's images."""
         for name in self._noted():
             await self.close(name)
         with suppress(FileNotFoundError):
             self.notes.rmdir()
 
     def names(self) -> set[str]:
-        """The images that have devices on this host, or had one of this member."""
+        """Return the images that are mapped on this host or were recorded as mapped by this member."""
         return {*self._noted(), *self._on_host()}
 
     def _on_host(self) -> Iterator[str]:
         return filter(None, (_image_of(entry, self.access.pool) for entry in _entries()))
 
     def _noted(self) -> list[str]:
-        """The images of which this member has devices. A digest stands for one whose device has gone."""
+        """Return the images that this member has recorded as mapped. A long name whose device is gone appears as its
+        hash.
+        """
         images = {_note_of(name): name for name in self._on_host()}
         return [images.get(link.name, link.name) for link in self.notes.iterdir()] if self.notes.is_dir() else []
 
     def _mapped(self, name: str) -> list[Path]:
-        """The devices of an image, those of other members on this host included."""
+        """Return all devices of an image on this host, including those of other members."""
         return [Path(f"/dev/rbd{entry.name}") for entry in _entries() if _image_of(entry, self.access.pool) == name]
 
     async def _map(self, name: str) -> Path:
-        # Each image has a client of its own: whoever takes one over shuts out no other.
+        # One client per image, so that blocklisting it affects no other image.
         options = ("--options", "noshare,noudev")
         return Path((await self.access.rbd("device", "map", *options, self.access.image(name))).strip())
 
-    # Who has an image.
+    # Image locks.
 
     async def _lock(self, name: str, client: str) -> bool:
-        """Locks an image for a client; True when it has only shut out one that is gone, and is to be called again."""
+        """Lock an image for a client.
+
+        Returns:
+            True if a dead lock holder was blocklisted instead, and the call must be repeated.
+        """
         deadline = trio.current_time() + SILENT
         while not await self._has_locked(name, client):
             holders = await self._holders(name)
             if client in holders:
                 return False
             for holder, locker in holders.items():
-                is_own = _host(holder) == _host(client)  # This host, before it lost its power.
+                is_own = _host(holder) == _host(client)  # This host, before a power loss.
                 if await self._is_there(name, holder):
                     if not is_own or trio.current_time() > deadline:
                         raise DriverError(
-                            f"{self.access.image(name)} is in use on the host {_host(holder)}, or was until half a "
-                            "minute ago: stop what uses it there, or switch that host off"
+                            f"{self.access.image(name)} is in use on the host {_host(holder)}, or was within "
+                            "the last 30 seconds. Stop using it there, or power off that host"
                         )
-                    await trio.sleep(1)  # Ceph tells nobody when it has noticed.
+                    await trio.sleep(1)  # Poll: Ceph has no notification for an expired watcher.
                 else:
                     await self.access.ceph("osd", "blocklist", "add", holder, _AN_HOUR if is_own else _A_YEAR)
                     await self._remove_lock(name, holder, locker)
@@ -151,7 +166,7 @@ class Devices:
         return True
 
     async def _holders(self, name: str) -> dict[str, str]:
-        """Client -> who has locked for it; one at most, and none for an image that is gone."""
+        """Return an image's lock as {client: locker}. Empty if the image is unlocked or does not exist."""
         try:
             found = await self.access.rbd_json("lock", "ls", self.access.image(name))
         except DriverError as error:
@@ -161,7 +176,7 @@ class Devices:
         return {lock["id"]: lock["locker"] for lock in found}
 
     async def _is_there(self, name: str, client: str) -> bool:
-        """Whether a client still has an image."""
+        """Return whether a client is still a watcher of an image."""
         found = await self.access.rbd_json("status", self.access.image(name))
         return any(watcher["address"] == client for watcher in found["watchers"])
 
@@ -175,7 +190,7 @@ class Devices:
 
 
 def _note_of(name: str) -> str:
-    """What the link of an image is called. The name of a snapshot's image can be too long for a file."""
+    """Return the symlink name for an image: its name, or a hash if that is too long for a file name."""
     return name if len(name) <= _LONGEST_NOTE else sha256(name.encode()).hexdigest()
 
 
@@ -188,15 +203,15 @@ def _entries() -> Iterator[Path]:
 
 
 def _image_of(entry: Path, pool: str) -> str:
-    """That of a device, "" unless it is in this OSD pool."""
+    """Return the image name of a sysfs RBD device entry, or "" if it is not an image of this OSD pool."""
     try:
         return _read(entry, "name") if (_read(entry, "pool"), _read(entry, "current_snap")) == (pool, "-") else ""
-    except OSError:  # It has just gone.
+    except OSError:  # The device was just unmapped.
         return ""
 
 
 def _client(device: Path) -> str:
-    """The kernel's client behind a device, as ADDRESS:PORT/NUMBER."""
+    """Return the address of a device's kernel client, as ADDRESS:PORT/NONCE."""
     return _read(_SYSTEM / device.name.removeprefix("rbd"), "client_addr")
 
 
@@ -213,7 +228,7 @@ def _is_link_to(link: Path, device: Path) -> bool:
 
 
 def _is_idle(device: Path) -> bool:
-    """Whether nobody uses a device: a daemon died before it could mount it."""
+    """Return whether a mapped device is unused, as when a daemon died before mounting it."""
     try:
         os.close(os.open(device, os.O_RDONLY | os.O_EXCL | os.O_CLOEXEC))
     except OSError:

@@ -1,6 +1,4 @@
-"""Pools on Ceph: images in an OSD pool.
-
-Owns which image a volume is; leaves the words of `rbd` to `images.py`, and who may use an image to `devices.py`."""
+"""Storage pools on Ceph, where each volume is an RBD image in an OSD pool."""
 
 import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
@@ -27,12 +25,12 @@ from lxdnode.drivers.undo import Undo
 
 logger = structlog.get_logger(__name__)
 _KIND, _OPTIONS = "block.filesystem", "block.mount_options"
-"""What is noted with an image."""
+"""Metadata keys stored with each RBD image."""
 _GRAIN = 1 << 20
 
 
 class Ceph(Formatted, Sender):
-    """`source` is the OSD pool."""
+    """The `ceph` storage driver. `source` is the name of the OSD pool."""
 
     name: ClassVar[str] = "ceph"
     version: ClassVar[str] = "1"
@@ -68,7 +66,7 @@ class Ceph(Formatted, Sender):
                 reuses = is_true(self.config.get("ceph.osd.force_reuse"))
                 groups = str(parse_size(self._setting("ceph.osd.pg_num")))
                 found = await place.take(groups, f"{self._host}/{self.pool}", reuses=reuses)
-                undo.add(f"give the OSD pool {access.pool} back", place.release, {**config, **found})
+                undo.add(f"release the OSD pool {access.pool}", place.release, {**config, **found})
                 config = {**config, "source": access.pool, "ceph.osd.pool_name": access.pool, **found}
             own = Ceph(self._state, self.pool, filled(config))
             undo.add(f"unmount the storage pool {self.pool}", own.unmount)
@@ -84,14 +82,14 @@ class Ceph(Formatted, Sender):
 
     async def _attach(self) -> None:
         await devices.require()
-        await self._images.names()  # DriverError when Ceph does not answer, or the OSD pool has gone.
+        await self._images.names()  # Fails if Ceph does not respond or the OSD pool is gone.
 
     async def _take_down(self) -> None:
         await super()._take_down()
         await self._devices.close_all()
 
     async def _detach(self) -> None:
-        """The OSD pool is in nobody's way."""
+        """Do nothing: an OSD pool has no host resources to release."""
 
     async def _tidy(self) -> None:
         try:
@@ -101,7 +99,7 @@ class Ceph(Formatted, Sender):
                     await self._unmount(volume)
             await self._images.tidy()
         except DriverError as error:
-            logger.warning("what a daemon that died has left stays", pool=self.pool, error=str(error))
+            logger.warning("failed to clean up after a previous daemon process", pool=self.pool, error=str(error))
 
     # Volumes.
 
@@ -117,12 +115,12 @@ class Ceph(Formatted, Sender):
 
     @property
     def _suffix(self) -> str:
-        """Each member unpacks images for itself, and removes only its own."""
+        """Name suffix of this member's image volumes. Each member unpacks and deletes its own."""
         return f"_{self._host}"
 
     @property
     def _host(self) -> str:
-        """This member, among all that use the cluster."""
+        """An ID that distinguishes this member among all users of the Ceph cluster."""
         return sha256(f"{socket.gethostname()}:{self._state}".encode()).hexdigest()[:8]
 
     async def _allot(self, volume: Volume, size: int, kind: str) -> None:
@@ -137,7 +135,7 @@ class Ceph(Formatted, Sender):
 
     @asynccontextmanager
     async def mounted(self, volume: Volume) -> AsyncIterator[Path]:
-        """Also one that nobody has in use, as long as the block takes."""
+        """Mount a volume during the `async with` block, activating it temporarily if it is not active on this host."""
         is_here = self.path(volume).exists()
         try:
             if not is_here:
@@ -178,14 +176,15 @@ class Ceph(Formatted, Sender):
         await self._images.resize(self._name(volume), size)
 
     async def _flush(self, volume: Volume) -> None:
-        """Has in the image of a volume what this host has written to it."""
+        """Flush this host's pending writes to a volume's RBD image."""
         if self.path(volume).is_mount():
             await sync(self.path(volume))
 
     async def _clone(self, source: Volume, target: Volume) -> None:
         await self._flush(source)
         await self._images.clone(self._name(source), self._name(target))
-        if target.config.get(_OPTIONS) or source.kind is not Kind.IMAGE:  # It has those of its source else.
+        # Otherwise it keeps the mount options of its source.
+        if target.config.get(_OPTIONS) or source.kind is not Kind.IMAGE:
             await self.configure_volume(target)
 
     async def copy_volume(
@@ -198,7 +197,7 @@ class Ceph(Formatted, Sender):
         return path
 
     async def _can_receive(self, source: Volume, target: Volume, origin: Self) -> bool:
-        """A stream brings the file system itself, as a clone does."""
+        """Return whether a stream can create `target`. Like a clone, it carries the source's file system as it is."""
         return await origin._kind(source) == self._kind_for(target) and await origin._can_clone(source, target)
 
     async def send(self, volumes: Sequence[Volume]) -> AsyncGenerator[bytes, None]:
@@ -225,7 +224,7 @@ class Ceph(Formatted, Sender):
 
 
 def _volume_of(name: str, suffix: str) -> Volume | None:
-    """The volume of an image, None for one that is no volume of this member's pool."""
+    """Return the volume that an RBD image name stands for, or None if it is not one of this member's volumes."""
     kind, _, rest = name.partition("_")
     if kind not in set(Kind):
         return None

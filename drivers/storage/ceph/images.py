@@ -1,7 +1,8 @@
-"""RBD images, the disks in an OSD pool, by the words of `rbd`.
+"""Create, clone, rename and delete RBD images in an OSD pool.
 
-Owns that a clone outlives what it was made of. Ceph keeps a clone bound to its origin: an image that was removed and
-has clones is a zombie, which goes with the last of them."""
+A Ceph clone depends on its parent. A deleted image that still has clones is therefore renamed to a "zombie", which is
+deleted with its last clone.
+"""
 
 import json
 import re
@@ -18,30 +19,35 @@ from lxdnode.drivers.storage.ceph.access import LIMIT, NO_IMAGE, SILENT, Access
 
 _ZOMBIE = "zombie_"
 _PLAIN = ("--image-feature", "layering")
-"""Images that every kernel can map. The exclusive lock of Ceph's own is of no use here: it passes to whoever writes, or
-keeps everybody from taking a snapshot."""
+"""Image features that every kernel can map. Ceph's exclusive lock is of no use here: it either passes to any writer or
+prevents snapshots.
+"""
 _BUSY = re.compile(r"still has watchers")
 _HAS_CLONES, _HAS_SNAPSHOTS = "linked clones", "must be deleted with 'rbd snap purge'"
 _NO_POOL = "error opening pool"
 _EXISTS = "(17) File exists"
 _DEEPEST = 8
-"""How many images may lie below one: the kernel takes 16, and a restore adds two."""
+"""Maximum length of a clone's parent chain. The kernel allows 16, and a restore adds two."""
 
 
 @dataclass(frozen=True)
 class Images:
-    """Those of an OSD pool, by name. Methods raise DriverError. `member`: who makes clones, among all."""
+    """The RBD images of one OSD pool. Methods raise `DriverError` on failure.
+
+    Attributes:
+        member: ID of this member, which prefixes the names of its temporary snapshots.
+    """
 
     access: Access
     member: str = ""
 
     async def names(self) -> list[str]:
-        """All that there are, those of others included. DriverError without an OSD pool."""
+        """Return the names of all RBD images in the OSD pool, including foreign ones."""
         found: list[str] = await self.access.rbd_json("ls", self.access.pool)
         return found
 
     async def has_pool(self) -> bool:
-        """Whether the OSD pool is there."""
+        """Return whether the OSD pool exists."""
         try:
             await self.names()
         except DriverError as error:
@@ -51,19 +57,18 @@ class Images:
         return True
 
     async def make(self, name: str, size: int) -> None:
-        """Makes an empty one, which reads as zeros."""
+        """Create an empty RBD image, which reads as zeros."""
         await self._give_name(name, "create", name, *_PLAIN, "--size", f"{size}B")
 
     async def clone(self, source: str, target: str) -> None:
-        """Makes one with what another one has at this moment, and its settings. The snapshot below it goes with the
-        last that needs it."""
+        """Clone an RBD image with its metadata. The underlying snapshot is deleted with its last clone."""
         async with self.frozen(source) as snapshot:
             words = ("--rbd-default-clone-format=2", *_PLAIN, self.access.image(target))
             await self._give_name(target, "clone", snapshot, *words)
 
     @asynccontextmanager
     async def frozen(self, name: str) -> AsyncIterator[str]:
-        """Has a snapshot of one during the block."""
+        """Yield the name of a temporary snapshot of an RBD image."""
         snapshot = f"{name}@{self.member}.{uuid.uuid4().hex}"
         await self._rbd("snap create", snapshot, "--no-progress")
         try:
@@ -73,7 +78,7 @@ class Images:
                 await self._rbd("snap rm", snapshot, "--no-progress")
 
     async def part(self, name: str, *, always: bool) -> None:
-        """Gives one all that it shares with its origin, `always` or where too many images lie below it."""
+        """Flatten a cloned RBD image if `always` is set or its parent chain is too long."""
         if always or await self._depth(name) > _DEEPEST:
             await self._rbd("flatten", name, "--no-progress", limit=None)
 
@@ -84,12 +89,12 @@ class Images:
         return depth
 
     async def _origin(self, name: str) -> str:
-        """The image of which one was cloned, "" for none."""
+        """Return the name of an RBD image's parent, or "" if it is not a clone."""
         found = await self.access.rbd_json("info", self.access.image(name))
         return str(found.get("parent", {}).get("image", ""))
 
     async def delete(self, name: str) -> None:
-        """Removes one; nothing when there is none. A name that is not listed may lead to another (`_give_name`)."""
+        """Delete an RBD image if it is listed. An unlisted name may be a stale alias of another image."""
         names = await self.names()
         if name not in names:
             return
@@ -98,7 +103,7 @@ class Images:
         except DriverError as error:
             if NO_IMAGE not in str(error):
                 raise
-            origins = names  # A tool was killed while it made or removed this one, which tells nothing any more.
+            origins = names  # `rbd` was killed while creating or deleting this image, so its parent is unknown.
         if await self._remove(name):
             for origin in origins:
                 if origin.startswith(_ZOMBIE) and origin != name:
@@ -107,22 +112,24 @@ class Images:
             await self.rename(name, f"{_ZOMBIE}{uuid.uuid4()}")
 
     async def _remove(self, name: str) -> bool:
-        """False for one that stays, since it has clones. Waits for Ceph to miss a killed tool that had it open."""
+        """Run `rbd rm`, and return False if the image must stay because it has clones.
+
+        Retries until Ceph drops the watch of a killed command that had the image open.
+        """
         try:
             await patiently(lambda: self._rbd("rm", name, "--no-progress", limit=None), _BUSY, SILENT)
         except DriverError as error:
-            if _HAS_SNAPSHOTS in str(error):  # A daemon has died while it made a clone.
+            if _HAS_SNAPSHOTS in str(error):  # A daemon died while cloning it.
                 await self._rbd("snap purge", name, "--no-progress")
                 return await self._remove(name)
             if _HAS_CLONES in str(error):
                 return False
-            if name in await self.names():  # Else another clone's removal has taken this zombie along.
+            if name in await self.names():  # Otherwise deleting another clone has already removed this zombie.
                 raise
         return True
 
     async def tidy(self) -> None:
-        """Removes what a daemon that died has left: snapshots of this member, which makes no clone now, and zombies
-        without clones."""
+        """Delete this member's leftover temporary snapshots, and zombies without clones. No clone may be in progress."""
         found = await self.access.survey()
         for one in found:
             if one.get("snapshot", "").startswith(f"{self.member}."):
@@ -133,12 +140,14 @@ class Images:
                 await self.delete(name)
 
     async def rename(self, name: str, new: str) -> None:
-        """Gives one another name."""
+        """Rename an RBD image."""
         await self._give_name(new, "rename", name, self.access.image(new))
 
     async def _give_name(self, name: str, *words: str) -> None:
-        """As `_rbd`, for what gives an image a name. After an `rbd rename` that was killed both of its names lead to
-        the image, and one is listed. The other one is taken from it here."""
+        """Run an `rbd` command that assigns an image name, removing a stale alias of that name if necessary.
+
+        After a killed `rbd rename`, both names refer to the image but only one is listed.
+        """
         try:
             await self._rbd(*words)
         except DriverError as error:
@@ -148,20 +157,20 @@ class Images:
             await self._rbd(*words)
 
     async def size(self, name: str) -> int:
-        """Bytes of one, used or not."""
+        """Return the provisioned size of an RBD image in bytes."""
         return int((await self.access.rbd_json("info", self.access.image(name)))["size"])
 
     async def resize(self, name: str, size: int) -> None:
-        """Gives one another size, whatever is in it."""
+        """Resize an RBD image without regard to its contents."""
         await self._rbd("resize", name, "--allow-shrink", "--no-progress", "--size", f"{size}B", limit=None)
 
     async def settings(self, name: str) -> dict[str, str]:
-        """What `set` has noted."""
+        """Return the metadata keys and values of an RBD image."""
         found: dict[str, str] = json.loads(await self._rbd("image-meta list", name, "--format", "json") or "{}")
         return found
 
     async def set(self, name: str, key: str, value: str) -> None:
-        """Notes a setting of one; "" removes it."""
+        """Set a metadata key of an RBD image, or remove it if the value is empty."""
         if value:
             await self._rbd("image-meta set", name, key, value)
         elif key in await self.settings(name):

@@ -1,6 +1,7 @@
-"""The OSD pool in which a pool on Ceph is.
+"""Create, claim and release the OSD pool behind a Ceph storage pool.
 
-Owns whose it is, by an image without size (spec/storage.md 3), and that nothing foreign goes with it."""
+As in LXD, ownership is recorded in an empty marker image. Foreign data is never deleted.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -17,11 +18,11 @@ from lxdnode.drivers.undo import Undo
 logger = structlog.get_logger(__name__)
 
 PRISTINE = "volatile.pool.pristine"
-"""The key that says whether the OSD pool was made for the pool, and goes with it."""
+"""Pool key that records whether the OSD pool was created for the storage pool and is deleted with it."""
 _MADE, _FOUND = "lxd-node:made", "lxd-node:found"
-"""Settings of the mark that name who has made the OSD pool, or taken one that was there."""
+"""Metadata keys of the marker image that name the owner that created or adopted the OSD pool."""
 _KEPT = tuple(f"{kind}_" for kind in Kind if kind is not Kind.IMAGE)
-"""How the names of images begin that have what is nowhere else."""
+"""Name prefixes of RBD images that hold irreplaceable data."""
 _FOREIGN = (
     'CEPH OSD storage pool "{0.pool}" in cluster "{0.cluster}" seems to be in use by another LXD instance. '
     'Set "ceph.osd.force_reuse=true" to force LXD to reuse the pool'
@@ -30,7 +31,7 @@ _FOREIGN = (
 
 @dataclass(frozen=True)
 class Place:
-    """Methods raise DriverError."""
+    """The OSD pool of a Ceph storage pool. Methods raise `DriverError` on failure."""
 
     access: Access
 
@@ -39,9 +40,14 @@ class Place:
         return f"lxd_{self.access.pool}"
 
     async def take(self, groups: str, owner: str, *, reuses: bool) -> dict[str, str]:
-        """Has the OSD pool, made with a number of placement `groups` or found; returns the keys that say how it is.
-        `reuses`: also one that another `owner` has marked. One's own may be there without a storage pool: nobody could
-        tell whether that came to be."""
+        """Create or adopt the OSD pool, and return the configuration keys that describe it.
+
+        A pool that `owner` has already marked is accepted, since an earlier attempt may have had an unknown outcome.
+
+        Args:
+            groups: Number of placement groups for a new pool.
+            reuses: Also adopt a pool that another owner has marked.
+        """
         images, is_new = Images(self.access), not await Images(self.access).has_pool()
         async with Undo() as undo:
             if is_new:
@@ -60,13 +66,15 @@ class Place:
         return {"ceph.osd.pg_num": groups, PRISTINE: str(is_new).lower()}
 
     async def release(self, config: Mapping[str, str]) -> None:
-        """Removes the OSD pool if these keys say that it goes with the pool, else the mark, unless that may be another
-        server's; nothing when there is none. It stays as it is while there are volumes that nobody has removed: another
-        cluster may have them."""
+        """Delete the OSD pool if it was created for this storage pool, or else only its marker image.
+
+        The marker is kept if it may be another server's. Nothing is deleted while volumes remain, because another
+        cluster may be using them.
+        """
         if not await Images(self.access).has_pool():
             return
         if left := [name for name in await Images(self.access).names() if name.startswith(_KEPT)]:
-            logger.warning("an OSD pool stays, since it has volumes", pool=self.access.pool, images=left)
+            logger.warning("not deleting an OSD pool that still contains volumes", pool=self.access.pool, images=left)
             return
         if is_true(config.get(PRISTINE)):
             await self._delete()

@@ -1,8 +1,9 @@
-"""Images as streams of `rbd export-diff`, on their way to another OSD pool.
+"""Transfer RBD images between OSD pools in the `rbd export-diff` format.
 
-Owns that what an image has in common with the one before it goes once, and is shared again where it arrives. Ceph tells
-differences only between snapshots of one image, and ours are clones: so each is read whole, and blocks with the digest
-of before are left out. Both sides trust each other."""
+Data that an image shares with the previous one is sent once and shared again at the target. Ceph can only diff
+snapshots of one image, and ours are clones, so each image is read in full and blocks with an unchanged hash are
+skipped. Both sides must trust each other.
+"""
 
 import json
 import struct
@@ -18,16 +19,16 @@ from lxdnode.drivers.storage import stream
 from lxdnode.drivers.storage.ceph.images import Images
 
 _BLOCK = 1 << 20
-"""Bytes that are compared as one. Each takes some 150 bytes of memory."""
+"""Size in bytes of the blocks that are compared. Each costs about 150 bytes of memory."""
 _EMPTY = bytes(_BLOCK)
 _BANNER = b"rbd diff v1\n"
 _NAME, _SIZE, _DATA, _ZEROS, _END = b"t", b"s", b"w", b"z", b"e"
-"""The records of a stream (doc/dev/rbd-diff.rst of Ceph)."""
+"""Record types of the diff format (Ceph's doc/dev/rbd-diff.rst)."""
 _LENGTH, _NUMBER, _EXTENT = struct.Struct("<I"), struct.Struct("<Q"), struct.Struct("<QQ")
 
 
 class _Reader:
-    """Takes a stream apart. Methods raise DriverError when it ends too soon."""
+    """Parser for an RBD diff stream. Methods raise `DriverError` if the stream is truncated."""
 
     def __init__(self, chunks: AsyncIterator[bytes]) -> None:
         self._chunks = chunks
@@ -37,7 +38,7 @@ class _Reader:
         while len(self._held) < count:
             chunk = await anext(self._chunks, None)
             if chunk is None:
-                raise DriverError("The stream of an RBD image has ended too soon")
+                raise DriverError("The RBD image stream ended unexpectedly")
             self._held += chunk
         taken = bytes(self._held[:count])
         del self._held[:count]
@@ -51,14 +52,14 @@ class _Reader:
 
     async def expect(self, words: bytes) -> None:
         if await self.take(len(words)) != words:
-            raise DriverError("The stream of an RBD image has a form that is not known here")
+            raise DriverError("The RBD image stream has an unknown format")
 
     async def size(self) -> int:
         await self.expect(_SIZE)
         return (await self.numbers(_NUMBER))[0]
 
     async def extent(self) -> tuple[int, int, bytes] | None:
-        """The next one: offset, length, and its data unless they are zeros. None after the last."""
+        """Read the next extent as (offset, length, data), with empty data for zeros. Returns None at the end."""
         record = await self.take(1)
         if record == _END:
             return None
@@ -71,8 +72,11 @@ def _record(offset: int, length: int, data: bytes = b"") -> bytes:
 
 
 async def send(images: Images, names: Sequence[str]) -> AsyncGenerator[bytes, None]:
-    """Some images, each with its settings; the last one as it is when the first block comes. DriverError, perhaps
-    after many blocks."""
+    """Stream RBD images with their metadata. The last image is snapshotted before the first block is yielded.
+
+    Raises:
+        DriverError: The export failed, possibly after some blocks were yielded.
+    """
     digests: dict[int, bytes] = {}
     async with images.frozen(names[-1]) as last:
         for name in names:
@@ -83,7 +87,7 @@ async def send(images: Images, names: Sequence[str]) -> AsyncGenerator[bytes, No
                 whole = await stack.enter_async_context(aclosing(_export(images, snapshot)))
                 async for record in await stack.enter_async_context(aclosing(_changes(_Reader(whole), digests))):
                     yield record
-                await anext(whole, None)  # The tool ends, and says whether all went well.
+                await anext(whole, None)  # Wait for `rbd` to exit and check its status.
 
 
 async def _export(images: Images, snapshot: str) -> AsyncGenerator[bytes, None]:
@@ -93,9 +97,12 @@ async def _export(images: Images, snapshot: str) -> AsyncGenerator[bytes, None]:
 
 
 async def _changes(whole: _Reader, digests: dict[int, bytes]) -> AsyncGenerator[bytes, None]:
-    """The records that make an image of the one before. `digests` has those of its blocks by offset, and then these."""
+    """Yield the diff records that turn the previous image into this one.
+
+    `digests` holds the previous image's block hashes by offset, and is updated to this image's.
+    """
     await whole.expect(_BANNER + _NAME)
-    await whole.text()  # With a name the receiver would make a snapshot.
+    await whole.text()  # Drop the snapshot name, or the receiver would create a snapshot.
     size, gone = await whole.size(), set(digests)
     yield _SIZE + _NUMBER.pack(size)
     async with aclosing(_blocks(whole, size)) as blocks:
@@ -113,12 +120,14 @@ async def _changes(whole: _Reader, digests: dict[int, bytes]) -> AsyncGenerator[
 
 
 async def _blocks(whole: _Reader, size: int) -> AsyncGenerator[tuple[int, bytes], None]:
-    """The blocks in which an image has data, with their offsets. Ceph cuts the same data otherwise in each image."""
+    """Yield an image's data as aligned (offset, block) pairs. Ceph's own extents differ between images with the same
+    data.
+    """
     start, block = -1, bytearray()
     while extent := await whole.extent():
         offset, _length, data = extent
         if offset < start:
-            raise DriverError("rbd export-diff has told the parts of an image out of order")
+            raise DriverError("rbd export-diff returned extents out of order")
         while data:
             within = offset % _BLOCK
             if offset - within != start:
@@ -133,8 +142,13 @@ async def _blocks(whole: _Reader, size: int) -> AsyncGenerator[tuple[int, bytes]
 
 
 async def receive(images: Images, names: Sequence[str], chunks: AsyncIterator[bytes]) -> None:
-    """Makes images of these names of what `send` gave: the last one goes through all states, and the others are cloned
-    of it on the way. DriverError; what was made stays then, for the caller to remove."""
+    """Create RBD images from the output of `send`.
+
+    Each diff is applied to the last image, and the others are cloned from it along the way.
+
+    Raises:
+        DriverError: The import failed. The caller must delete what was created.
+    """
     reader, last = _Reader(chunks), names[-1]
     await images.make(last, _BLOCK)
     for name in names:
@@ -147,7 +161,7 @@ async def receive(images: Images, names: Sequence[str], chunks: AsyncIterator[by
             await stream.feed(tool, records)
         if name != last:
             await images.clone(last, name)
-    await anext(chunks, None)  # The sender ends, and says whether all went well.
+    await anext(chunks, None)  # Wait for the sender to finish and check its status.
 
 
 async def _next_image(reader: _Reader) -> AsyncGenerator[bytes, None]:

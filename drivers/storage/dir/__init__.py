@@ -1,1 +1,1 @@
-"""The `dir` driver: volumes are directories of whatever file system is there."""
+"""The `dir` storage driver. Volumes are plain directories on any file system."""

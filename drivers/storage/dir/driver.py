@@ -1,7 +1,7 @@
-"""Pools that are a directory, and volumes that are directories in it.
+"""Storage pools that are a plain directory, with one subdirectory per volume. Quotas are not supported.
 
-Owns where the directory is and that nothing foreign is taken into use or removed; refuses quotas, which a plain
-directory does not have."""
+Existing data is never adopted or overwritten.
+"""
 
 import os
 from collections.abc import Callable, Sequence
@@ -32,11 +32,11 @@ from lxdnode.drivers.undo import Undo
 
 T = TypeVar("T")
 _AT_A_TIME = 4
-"""How many volumes are removed together: each waits for the disk most of the time."""
+"""Number of volumes to delete concurrently. Each deletion mostly waits for the disk."""
 
 
 class Dir(Driver):
-    """A pool in the directory `source`, by default the mount point itself; another one is bound there."""
+    """The `dir` storage driver. `source` defaults to the pool's mount point; any other directory is bind-mounted there."""
 
     name: ClassVar[str] = "dir"
     version: ClassVar[str] = "1"
@@ -44,7 +44,7 @@ class Dir(Driver):
 
     @property
     def source(self) -> Path:
-        """The directory that holds the pool."""
+        """The directory that holds the pool's data."""
         given = self.config.get("source", "")
         return Path(os.path.normpath(given)) if given else self.mount_point
 
@@ -77,11 +77,11 @@ class Dir(Driver):
         await self._remove(self.source)
 
     async def _make(self, path: Path) -> None:
-        """Makes the directory of the pool or of a volume."""
+        """Create the directory of the pool or of a volume."""
         await trio.Path(path).mkdir(mode=0o700)
 
     async def _remove(self, path: Path) -> None:
-        """Removes such a directory with all that is in it; nothing when there is none."""
+        """Recursively delete the directory of the pool or of a volume, if it exists."""
         await tree.remove_in_threads(path)
 
     async def mount(self) -> None:
@@ -147,13 +147,15 @@ class Dir(Driver):
         await self._look(volume, partial(path.chmod, 0o700 if volume.kind is Kind.IMAGE else 0o711))
 
     async def _look(self, volume: Volume, call: Callable[[], T]) -> T:
-        """Makes a call that looks into the directory above a volume. A container can keep that of custom volumes locked
-        (drivers/DESIGN.md). The others are spared the thread: containers are made faster."""
+        """Run a call that accesses a volume's parent directory, in a worker thread if it is a custom volume.
+
+        A container can keep the custom volumes' directory locked. Other types skip the thread, which speeds up
+        container creation.
+        """
         return await trio.to_thread.run_sync(call) if volume.kind is Kind.CUSTOM else call()
 
     async def _make_way(self, volume: Volume) -> Path:
-        """Makes the directories above that of a volume; returns where the volume is to be. DriverError when something
-        is there."""
+        """Create a volume's parent directories and return its path, or raise `DriverError` if that already exists."""
         return await self._look(volume, partial(self._make_parents, volume))
 
     def _make_parents(self, volume: Volume) -> Path:
@@ -163,7 +165,7 @@ class Dir(Driver):
                 above.mkdir(exist_ok=True)
                 above.chmod(DIRECTORIES[volume.kind][1])
         if path.exists():
-            raise DriverError(f"{path} exists already; it is not taken over as {volume}")
+            raise DriverError(f"Cannot create {volume}: {path} already exists")
         return path
 
     async def restore_volume(self, snapshot: Volume, volume: Volume) -> None:
@@ -192,7 +194,7 @@ class Dir(Driver):
                 await self._leave(volume)
 
     async def _leave(self, volume: Volume) -> None:
-        """After a volume has gone from its place. The directory of a container's snapshots goes with the last one."""
+        """Sync a removed volume's parent directory, deleting a container's snapshot directory once it is empty."""
         parent = self.path(volume).parent
         if volume.kind is Kind.SNAPSHOT and not any(parent.iterdir()):
             parent.rmdir()
@@ -202,9 +204,9 @@ class Dir(Driver):
     async def rename_volume(self, volume: Volume, name: str) -> None:
         renamed = Volume(volume.kind, name)
         if await self._look(renamed, self.path(renamed).exists):
-            raise DriverError(f"{self.path(renamed)} exists already; {volume} keeps its name")
+            raise DriverError(f"Cannot rename {volume}: {self.path(renamed)} already exists")
         self.path(renamed).parent.mkdir(mode=DIRECTORIES[volume.kind][1], exist_ok=True)
-        # A file system moves one thing at a time to another directory, and a container can keep its turn for ever.
+        # Renames across directories take a file-system-wide lock, which a container can hold forever.
         await trio.to_thread.run_sync(_rename, self.path(volume), self.path(renamed))
         await self._leave(volume)
 
@@ -212,13 +214,13 @@ class Dir(Driver):
         return await self._look(volume, self.path(volume).is_dir)
 
     async def configure_volume(self, volume: Volume) -> None:
-        """Volumes have no keys here but their size."""
+        """Do nothing: volumes of this driver have no settings other than their size."""
 
     async def set_quota(self, volume: Volume, size: int) -> None:
         raise DriverError("the directory container backend doesn't support quotas")
 
     async def usage(self, volume: Volume) -> int | None:
-        # du over a whole tree is no bearable price for a state request; LXD leaves it out as well.
+        # Running du is too expensive for a state request. LXD omits it too.
         return None
 
 

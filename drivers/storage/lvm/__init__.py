@@ -1,1 +1,1 @@
-"""The `lvm` driver: volumes are logical volumes, each with a file system of its own."""
+"""The `lvm` storage driver. Each volume is a logical volume with its own file system."""

@@ -1,6 +1,4 @@
-"""Pools on LVM: a volume group, or what is free of one that is there.
-
-Owns which logical volume a volume is; leaves LVM's words to `group.py`."""
+"""Storage pools on LVM, in a new volume group or in the free space of an existing one."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -20,8 +18,11 @@ from lxdnode.drivers.undo import Undo
 
 
 class Lvm(Formatted):
-    """`source` is a volume group, the pool's own file (when nothing is given), or a block device, in whose place the
-    group that is made on it is kept."""
+    """The `lvm` storage driver.
+
+    `source` is a volume group, a loop file (the default) or a block device. For a device, the name of the group created
+    on it is stored instead.
+    """
 
     name: ClassVar[str] = "lvm"
     version: ClassVar[str] = "2"
@@ -40,7 +41,7 @@ class Lvm(Formatted):
 
     @property
     def _thin_pool(self) -> str:
-        """Its name, "" where each volume has room of its own: nothing is cloned there then."""
+        """The thin pool's name, or "" if regular logical volumes are used, which cannot be cloned."""
         return "" if is_false(self.config.get("lvm.use_thinpool")) else self._setting("lvm.thinpool_name")
 
     # The pool.
@@ -58,7 +59,7 @@ class Lvm(Formatted):
 
     async def delete(self) -> None:
         await self._place.attach()
-        await self._place.rename(self._thin_pool)  # A change of its names may not have come to its end.
+        await self._place.rename(self._thin_pool)  # Complete a rename that may have been interrupted.
         await self._take_down()
         await self._place.release(self._thin_pool)
 
@@ -81,14 +82,14 @@ class Lvm(Formatted):
     async def gauges(self) -> list[Gauge]:
         usage = await self._group.usage(self._thin_pool)
         advice = (
-            'give its volume group more room ("vgextend"), and run '
-            f'"lvextend --poolmetadatasize +SIZE {self._group.name}/{self._thin_pool}"'
+            'extend its volume group ("vgextend"), then run "lvextend --poolmetadatasize +SIZE '
+            f'{self._group.name}/{self._thin_pool}"'
         )
-        return [Gauge(usage.used / usage.total), Gauge(usage.metadata, "room for metadata", advice)]
+        return [Gauge(usage.used / usage.total), Gauge(usage.metadata, "metadata space", advice)]
 
     @asynccontextmanager
     async def _explained(self) -> AsyncIterator[None]:
-        """Says so when the block fails in a thin pool that is full. File systems only tell of an input/output error."""
+        """Add an explanation to a `DriverError` if the thin pool is full. File systems report only an I/O error."""
         try:
             yield
         except DriverError as error:

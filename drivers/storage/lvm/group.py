@@ -1,6 +1,4 @@
-"""Volume groups and the logical volumes in them, by LVM's tools.
-
-Owns their words; refuses to know pools and volumes. Sizes are bytes."""
+"""Manage LVM volume groups and logical volumes with the LVM commands. Sizes are in bytes."""
 
 import json
 import re
@@ -16,23 +14,26 @@ from lxdnode.drivers.storage import disks, tree
 
 _BUSY = re.compile(r"in use|Can't remove open|is used by another device|Device or resource busy")
 _MADE_ALREADY = re.compile(r'\((\d+):(\d+)\) failed: File exists\s+Failed to process message "create_snap')
-"""With the numbers of the thin pool's device."""
+"""Matches the error for a snapshot that already exists, capturing the thin pool's major and minor numbers."""
 _NOT_MADE = "No data available"
-"""What the kernel says of a volume that its thin pool does not have."""
+"""The kernel's error for a logical volume that is missing from its thin pool."""
 _SETTINGS = ("--config", "activation{monitoring=0 error_when_full=1}")
-"""No service watches thin pools to enlarge them: ours have all the room of their group. What does not fit into a full
-one fails at once, instead of after a minute in which everybody waits who writes."""
+"""Disable monitoring, since our thin pools already fill their volume group. Make writes to a full pool fail immediately
+instead of blocking for a minute.
+"""
 _OPTIONS = "lxd-node:options="
-"""The tag of a logical volume that says how it is mounted. No comma may be in it."""
+"""Prefix of the tag that stores a logical volume's mount options. Tags cannot contain commas."""
 _METADATA_SHARE, _LEAST_METADATA, _MOST_METADATA = 100, 4 << 20, 1 << 30
 _SPARE_METADATA = 4 << 20
-"""What LVM wants to be free of a thin pool's metadata, or a quarter if that is less."""
+"""Free metadata space that LVM requires in a thin pool, or a quarter of the metadata if that is less."""
 
 
 @dataclass(frozen=True)
 class Usage:
-    """Bytes of a group, or of its thin pool. `metadata`: the share that a thin pool has used of those; from 1 on LVM
-    makes no volume in it."""
+    """Used and total bytes of a volume group or thin pool.
+
+    `metadata` is the used fraction of a thin pool's metadata. At 1, LVM refuses to create volumes.
+    """
 
     used: int
     total: int
@@ -40,13 +41,15 @@ class Usage:
 
 
 async def lvm(*words: str | Path) -> bytes:
-    """Runs one of LVM's tools to its end, come what may: one that is killed can leave a file system suspended, and who
-    writes to it waits for ever. DriverError."""
+    """Run an LVM command, shielded from cancellation.
+
+    A killed command can leave a file system suspended, which blocks all writers forever.
+    """
     return await run_to_end(words[0], *_SETTINGS, *words[1:], name=str(words[0]))
 
 
 def _sectors(size: int) -> str:
-    """A size as LVM takes it: in whole sectors. It rounds up to what it can give."""
+    """Format a byte count as sectors for LVM, which rounds it up to full extents."""
     return f"{size // 512}s"
 
 
@@ -55,7 +58,7 @@ def _metadata_for(size: int) -> int:
 
 
 async def _patiently(*words: str | Path) -> None:
-    """As `lvm`, for what fails while a device is in use."""
+    """Run an LVM command, retrying while a device is busy."""
     await patiently(lambda: lvm(*words), _BUSY)
 
 
@@ -66,43 +69,43 @@ async def _report(tool: str, kind: str, fields: str, *words: str) -> list[dict[s
 
 
 async def find(tag: str) -> str:
-    """The name of the group that has a tag, "" for none. DriverError."""
+    """Return the name of the volume group that has a tag, or "" if there is none."""
     groups = await _report("vgs", "vg", "vg_name,vg_tags")
     return next((str(group["vg_name"]) for group in groups if tag in group["vg_tags"].split(",")), "")
 
 
 class Group:
-    """A volume group by its name. Methods raise DriverError with LVM's words."""
+    """An LVM volume group. Methods raise `DriverError` if a command fails."""
 
     def __init__(self, name: str) -> None:
         self.name = name
 
     def device(self, volume: str) -> Path:
-        """Where the block device of a logical volume is while it is active."""
+        """Return the device path of a logical volume, which exists while the volume is active."""
         return Path("/dev", self.name, volume)
 
     async def tags(self) -> list[str] | None:
-        """None when there is no such group."""
+        """Return the volume group's tags, or None if the group does not exist."""
         groups = await _report("vgs", "vg", "vg_name,vg_tags")
         found = [group["vg_tags"] for group in groups if group["vg_name"] == self.name]
         return [tag for tag in found[0].split(",") if tag] if found else None
 
     async def create(self, device: Path, tags: Iterable[str]) -> None:
-        """Makes the group on a device. The host does not activate it on its own at a boot."""
+        """Create the volume group on a device, with automatic activation at boot disabled."""
         words = [word for tag in tags for word in ("--addtag", tag)]
         await self._change("vgcreate", "--yes", "--setautoactivation", "n", *words, self.name, device)
         await self.spread(device)
 
     async def spread(self, device: Path) -> None:
-        """Has the group take all of one of its devices, but the end."""
+        """Resize a physical volume to fill its device, except for the reserved space at the end."""
         await self._change("pvresize", "--yes", "--setphysicalvolumesize", _sectors(disks.usable(device)), device)
 
     async def tag(self, tag: str, *, remove: bool = False) -> None:
-        """Gives the group a tag, or takes it."""
+        """Add a tag to the volume group, or remove it."""
         await self._change("vgchange", "--deltag" if remove else "--addtag", tag, self.name)
 
     async def remove(self) -> None:
-        """Removes the group with all that is in it, and leaves its devices blank."""
+        """Delete the volume group with all its logical volumes, and wipe the LVM labels from its devices."""
         devices = await self._devices()
         await _patiently("vgremove", "--force", "--force", "--yes", self.name)
         await lvm("pvremove", "--yes", *devices)
@@ -112,8 +115,11 @@ class Group:
         return [one["pv_name"] for one in found if one["vg_name"] == self.name]
 
     async def _change(self, *words: str | Path) -> None:
-        """As `lvm`, for what changes the group, which is on its disks then. LVM leaves that in their caches, but a thin
-        pool has its own part written: when a power cut made the two disagree, no volume could be made any more."""
+        """Run an LVM command that changes the volume group, and flush the group's devices.
+
+        LVM leaves its metadata in the disk cache, while a thin pool flushes its own. If a power loss made them
+        disagree, no more volumes could be created.
+        """
         try:
             await _patiently(*words)
         except DriverError as error:
@@ -125,17 +131,22 @@ class Group:
             await tree.sync_device(Path(device))
 
     async def _end_transaction(self, major: str, minor: str) -> None:
-        """LVM has a thin pool make a snapshot, and then count that. After a power cut between the two it asks for the
-        snapshot again before each change, and fails. Here the pool counts it, but only if it is one behind."""
+        """Advance the thin pool's transaction ID if it is exactly one behind LVM's.
+
+        LVM creates a thin snapshot and then increments that ID. After a power loss in between, it retries the snapshot
+        before every change and fails.
+        """
         [pool] = await _report("lvs", "lv", "transaction_id", f"{self.name}/{await self.thin_pool()}")
         number = int(pool["transaction_id"])
         message = f"set_transaction_id {number - 1} {number}"
-        with suppress(DriverError):  # Another change was first, or LVM says once more what is wrong.
+        with suppress(DriverError):  # Another change got there first, or the retry will report the error.
             await run_to_end("dmsetup", "message", "--major", major, "--minor", minor, "0", message)
 
     async def activate(self, on: bool) -> None:
-        """Has the devices of all logical volumes there, or gone. One that LVM had only noted when the power was cut
-        gets none, and can be removed."""
+        """Activate or deactivate all logical volumes.
+
+        A volume whose creation was interrupted by a power loss gets no device, but can still be deleted.
+        """
         try:
             await _patiently("vgchange", "--activate", "y" if on else "n", self.name)
         except DriverError as error:
@@ -143,23 +154,23 @@ class Group:
                 raise
 
     async def volumes(self, thin_pool: str = "") -> list[str]:
-        """The names of the logical volumes, or of those in a thin pool."""
+        """Return the names of all logical volumes, or only of those in `thin_pool`."""
         found = await _report("lvs", "lv", "lv_name,pool_lv", self.name)
         return [one["lv_name"] for one in found if not thin_pool or one["pool_lv"] == thin_pool]
 
     async def size(self, volume: str) -> int:
-        """That of a logical volume."""
+        """Return the size of a logical volume in bytes."""
         [found] = await _report("lvs", "lv", "lv_size", f"{self.name}/{volume}")
         return int(found["lv_size"])
 
     async def rounded(self, size: int) -> int:
-        """The size that a logical volume gets which is to have `size`."""
+        """Round a size up to a multiple of the volume group's extent size."""
         [group] = await _report("vgs", "vg", "vg_extent_size", self.name)
         extent = int(group["vg_extent_size"])
         return -(-size // extent) * extent
 
     async def usage(self, thin_pool: str = "") -> Usage:
-        """How full the group is, or its thin pool."""
+        """Return the usage of the volume group, or of `thin_pool` if given."""
         if thin_pool:
             fields = "lv_size,data_percent,lv_metadata_size,metadata_percent"
             [pool] = await _report("lvs", "lv", fields, f"{self.name}/{thin_pool}")
@@ -170,18 +181,18 @@ class Group:
         return Usage(int(group["vg_size"]) - int(group["vg_free"]), int(group["vg_size"]))
 
     async def thin_pool(self) -> str:
-        """The name of the thin pool, "" for none."""
+        """Return the name of the volume group's thin pool, or "" if it has none."""
         found = await _report("lvs", "lv", "lv_name,segtype", self.name)
         return next((str(one["lv_name"]) for one in found if one["segtype"] == "thin-pool"), "")
 
     async def options(self, volume: str) -> str:
-        """With which options a logical volume is to be mounted, "" when nobody has said so."""
+        """Return the mount options stored for a logical volume, or "" if there are none."""
         [found] = await _report("lvs", "lv", "lv_tags", f"{self.name}/{volume}")
         tags = (tag for tag in found["lv_tags"].split(",") if tag.startswith(_OPTIONS))
         return next(tags, "").removeprefix(_OPTIONS).replace("&", ",")
 
     async def set_options(self, volume: str, options: str) -> None:
-        """Notes with which options a logical volume is to be mounted from now on."""
+        """Store the mount options of a logical volume in a tag."""
         if (old := await self.options(volume)) != options:
             words = [("--deltag", old)] if old else []
             words += [("--addtag", options)] if options else []
@@ -189,7 +200,7 @@ class Group:
             await self._change("lvchange", *tags, f"{self.name}/{volume}")
 
     async def make_thin_pool(self, name: str) -> None:
-        """Gives all that is free to a thin pool."""
+        """Create a thin pool from all free space in the volume group."""
         metadata = _metadata_for((await self.usage()).total)
         await self._change(
             *("lvcreate", "--yes", "--type", "thin-pool", "--extents", "100%FREE"),
@@ -197,35 +208,36 @@ class Group:
         )
 
     async def grow_thin_pool(self, name: str) -> None:
-        """Gives all that is free to the thin pool, and its share of that to the metadata."""
+        """Extend the thin pool by all free space in the volume group, growing its metadata in proportion."""
         whole, usage = f"{self.name}/{name}", await self.usage()
         [pool] = await _report("lvs", "lv", "lv_metadata_size", whole)
         metadata = await self.rounded(_metadata_for(usage.total))
-        if 0 < 2 * (metadata - int(pool["lv_metadata_size"])) <= usage.total - usage.used:  # LVM keeps a spare.
+        # LVM keeps a spare copy of the metadata volume.
+        if 0 < 2 * (metadata - int(pool["lv_metadata_size"])) <= usage.total - usage.used:
             await self._change("lvextend", "--poolmetadatasize", _sectors(metadata), whole)
             usage = await self.usage()
         if usage.used < usage.total:
             await self._change("lvextend", "--extents", "+100%FREE", whole)
 
     async def make(self, volume: str, size: int, thin_pool: str = "") -> None:
-        """Makes a logical volume, of which a thin pool keeps what is written."""
+        """Create a logical volume, thinly provisioned if `thin_pool` is given."""
         place = ("--virtualsize", _sectors(size), "--thinpool", thin_pool) if thin_pool else ("--size", _sectors(size))
         await self._change("lvcreate", "--yes", "--wipesignatures", "y", *place, "--name", volume, self.name)
 
     async def snapshot(self, source: str, target: str) -> None:
-        """Makes a thin logical volume with what another one has at this moment."""
+        """Create a thin snapshot of a logical volume."""
         words = ("--snapshot", "--setactivationskip", "n", "--name", target, f"{self.name}/{source}")
         await self._change("lvcreate", "--yes", *words)
 
     async def resize(self, volume: str, size: int) -> None:
-        """Gives a logical volume another size, whatever is in it."""
+        """Resize a logical volume without regard to its contents."""
         await self._change("lvresize", "--force", "--yes", "--size", _sectors(size), f"{self.name}/{volume}")
 
     async def rename(self, volume: str, name: str) -> None:
-        """Gives a logical volume another name."""
+        """Rename a logical volume."""
         await self._change("lvrename", self.name, volume, name)
 
     async def delete(self, volume: str) -> None:
-        """Removes a logical volume; nothing when there is none."""
+        """Delete a logical volume if it exists."""
         if volume in await self.volumes():
             await self._change("lvremove", "--force", "--yes", f"{self.name}/{volume}")

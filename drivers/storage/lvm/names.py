@@ -1,6 +1,8 @@
-"""What logical volumes are called: as with LXD (spec/storage.md 4), but that every dash in a name is doubled.
+"""Convert between volumes and logical volume names.
 
-Owns the way back too: a pool is mounted by what lies in its group."""
+The names follow LXD's scheme, except that every dash is doubled. The reverse mapping is needed to mount a pool's
+existing volumes.
+"""
 
 import re
 
@@ -8,20 +10,20 @@ from lxdnode.drivers.storage.base import DIRECTORIES, Kind, Volume
 
 _BY_DIRECTORY = {directory: kind for kind, (directory, _mode) in DIRECTORIES.items() if kind is not Kind.SNAPSHOT}
 _SEPARATOR = re.compile(r"(?<!-)-(?=(?:--)*(?!-))")
-"""The first of an odd number of dashes: names of containers do not end with one."""
+"""Matches the first of an odd number of dashes. Container names never end with a dash."""
 _FOREIGN = re.compile(rb"[^A-Za-z0-9_.-]")
 _ESCAPED = re.compile(rb"\+([0-9a-f]{2})")
 
 
 def name_of(volume: Volume) -> str:
-    """The name of a volume's logical volume. What LVM takes in no name is written as +XX, its bytes in hexadecimal."""
+    """Return the logical volume name of a volume. Bytes that LVM does not allow are escaped as +XX in hexadecimal."""
     directory = DIRECTORIES[Kind.CONTAINER if volume.kind is Kind.SNAPSHOT else volume.kind][0]
     container, slash, snapshot = volume.name.partition("/")
     return f"{directory}_{_escape(container)}{'-' if slash else ''}{_escape(snapshot)}"
 
 
 def volume_of(name: str) -> Volume | None:
-    """The volume of a logical volume, None for one that is no volume of a pool: others may be in the group."""
+    """Return the volume that a logical volume name stands for, or None for an unrelated logical volume."""
     directory, _, rest = name.partition("_")
     if not rest or (kind := _BY_DIRECTORY.get(directory)) is None:
         return None

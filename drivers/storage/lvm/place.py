@@ -1,6 +1,7 @@
-"""What a pool on LVM stands on: the volume group, and the file or device below it.
+"""Create, claim and release the volume group of an LVM pool, and its loop file or block device.
 
-Owns whose a group is, by a tag, and that nothing foreign is taken or removed with it."""
+Ownership is recorded in a tag, so that foreign groups and volumes are never adopted or deleted.
+"""
 
 import re
 from collections.abc import Mapping
@@ -16,13 +17,13 @@ from lxdnode.drivers.storage.lvm.names import volume_of
 from lxdnode.drivers.undo import Undo
 
 _MADE = "lxd-node:made"
-"""The tag of a group that goes with its pool."""
+"""Tag of a volume group that was created for its pool and is deleted with it."""
 _OWNER = "lxd-node:pool:"
-_TAKEN = 'A volume group "{}" exists already: give another lvm.vg_name'
+_TAKEN = 'A volume group "{}" already exists. Specify a different lvm.vg_name'
 
 
 class Place:
-    """That of one pool. Methods raise DriverError, and can be repeated."""
+    """The backing storage of one LVM pool. Methods are idempotent and raise `DriverError` on failure."""
 
     def __init__(self, state: Path, pool: str, config: Mapping[str, str]) -> None:
         self._state = state
@@ -34,7 +35,7 @@ class Place:
 
     @property
     def group(self) -> Group:
-        """The volume group; it may not be there yet."""
+        """The pool's volume group, which may not exist yet."""
         return Group(self._config.get("lvm.vg_name") or (self._source if self._is_group else self._pool))
 
     @property
@@ -47,12 +48,15 @@ class Place:
 
     @property
     def _device(self) -> Path:
-        """The block device that was given as source. DriverError when it is none."""
+        """The block device given as `source`. Raises `DriverError` if it is not one."""
         return disks.given(self._source)
 
     async def take(self, thin_pool: str) -> dict[str, str]:
-        """Has the group, made or found; returns the keys that say where it is. `thin_pool`: what a group that is there
-        may have already."""
+        """Create or adopt the volume group, and return the configuration keys that locate it.
+
+        Args:
+            thin_pool: The only logical volume that an adopted group may already contain.
+        """
         if self._is_own_file:
             size = self._config.get("size") or f"{disks.usual_size(self._state)}GiB"
             await self._make_on_file(parse_size(size))
@@ -64,7 +68,7 @@ class Place:
         return {"source": self.group.name, "size": "", "lvm.vg_name": self.group.name}
 
     async def is_taken(self) -> bool:
-        """Whether this pool has its group already."""
+        """Return whether the volume group exists and is tagged as this pool's."""
         return self._tag in (await self.group.tags() or ())
 
     async def _make_on_file(self, size: int) -> None:
@@ -79,12 +83,12 @@ class Place:
             await self.group.create(Path(await disks.loop_of(self._file)), (_MADE, self._tag))
 
     async def _make_on_device(self, device: Path) -> None:
-        if not await self._is_mine():  # By a daemon that died before it could say so.
+        if not await self._is_mine():  # A daemon may have created it and died before recording the pool.
             await disks.require_blank(device)
             await self.group.create(device, (_MADE, self._tag))
 
     async def _is_mine(self) -> bool:
-        """Whether the group is there. DriverError when it is another one's."""
+        """Return whether the volume group exists, raising `DriverError` if it is not this pool's."""
         tags = await self.group.tags()
         if tags is not None and self._tag not in tags:
             raise DriverError(_TAKEN.format(self.group.name))
@@ -106,7 +110,7 @@ class Place:
         await group.tag(self._tag)
 
     async def release(self, thin_pool: str) -> None:
-        """Removes the group with what is below it, or the pool's volumes from one that was there before."""
+        """Delete the volume group and its loop file, or only the pool's volumes if the group was adopted."""
         tags = await self.group.tags() or []
         if self._tag in tags and _MADE in tags:
             await self.group.remove()
@@ -116,7 +120,7 @@ class Place:
         await self._remove_file()
 
     async def _clear(self, thin_pool: str) -> None:
-        """Leaves what others have made in the group since, and the thin pool if they use it."""
+        """Delete the pool's logical volumes, keeping foreign ones and the thin pool if they use it."""
         for name in await self.group.volumes():
             if volume_of(name) is not None:
                 await self.group.delete(name)
@@ -128,7 +132,7 @@ class Place:
         self._file.unlink(missing_ok=True)
 
     async def rename(self, thin_pool: str) -> None:
-        """Gives the group and its thin pool the names that the configuration says by now."""
+        """Rename the volume group and its thin pool to match the configuration."""
         name = await find(self._tag)
         if name and name != self.group.name:
             await lvm("vgrename", name, self.group.name)
@@ -136,20 +140,20 @@ class Place:
         if found and thin_pool and found != thin_pool:
             await self.group.rename(found, thin_pool)
 
-    # The loop device of the pool's own file.
+    # The loop device.
 
     async def attach(self) -> None:
-        """Has the file as a block device; nothing for a pool without one."""
+        """Attach the pool's loop file, if it has one, to a loop device."""
         if self._is_own_file and self._file.exists() and not await disks.loop_of(self._file):
             await run("losetup", "--find", "--nooverlap", self._file)
 
     async def detach(self) -> None:
-        """Gives the block device back."""
+        """Detach the pool's loop device, if it has one."""
         if self._is_own_file and self._file.exists() and (loop := await disks.loop_of(self._file)):
             await run("losetup", "--detach", loop)
 
     async def grow(self, thin_pool: str) -> None:
-        """See `Driver.grow`."""
+        """Grow a loop-backed volume group and its thin pool to the configured size."""
 
         async def spread() -> None:
             await self.group.spread(Path(await disks.loop_of(self._file)))

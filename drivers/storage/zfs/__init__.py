@@ -1,1 +1,1 @@
-"""The `zfs` driver: volumes are datasets, and copies are clones."""
+"""The `zfs` storage driver. Volumes are datasets, and copies are clones."""

@@ -1,7 +1,8 @@
-"""The streams in LXD's backups with optimized storage: one dataset at each of its snapshots, the first whole, each
-further one as the difference to the one before.
+"""Read and write the ZFS send streams of LXD's optimized backups.
 
-Owns which streams the kernel is given, and the way between that line of snapshots and our clones."""
+A backup holds one dataset at each of its snapshots: a full stream followed by incremental ones. This module validates
+the streams and converts that snapshot chain into this driver's clones.
+"""
 
 import struct
 import subprocess
@@ -19,14 +20,20 @@ from lxdnode.drivers.storage.zfs.datasets import Datasets, zfs
 from lxdnode.drivers.storage.zfs.streams import spare_volume
 
 _BEGINNING = struct.Struct("=8xQQ8xIIQQ")
-"""Of a stream: magic number, form, type of dataset, flags, its snapshot, and the one that it is the difference to."""
+"""Stream header: magic number, version flags, dataset type, flags, and the GUIDs of its snapshot and of its base."""
 _MAGIC, _FILE_SYSTEM, _CLONE = 0x2F5BACBAC, 2, 1
 _FORMS, _SINGLE = 3, 1
 
 
 async def unpack(datasets: Datasets, tarball: Path, names: Mapping[str, str]) -> None:
-    """Makes datasets of the streams in a plain tarball; `names` has them by their paths in it, the oldest first.
-    DriverError; what was made stays then, for the caller to remove."""
+    """Create datasets from the streams in an uncompressed backup tarball.
+
+    Args:
+        names: Dataset name for each stream's path in the tarball, oldest first.
+
+    Raises:
+        DriverError: A stream is invalid. The caller must delete what was created.
+    """
     line, base = str(spare_volume().path), 0
     snapshots = [f"{datasets.path(line)}@{uuid.uuid4().hex}" for _ in names]
     try:
@@ -54,20 +61,25 @@ async def _receive(blocks: AsyncIterator[bytes], member: str, snapshot: str, bas
 
 
 def _check(head: bytes, member: str, base: int) -> int:
-    """Returns the identity of the snapshot in a stream that follows the one with `base`, 0 for none.
+    """Validate the header of an untrusted ZFS stream and return its snapshot's GUID.
 
-    DriverError for any other. A package of streams brings properties (mountpoint, sharenfs) and further datasets, a
-    zvol becomes a device of the host, and `zfs receive` looks for another base among all datasets of the zpool."""
+    Only a plain file system stream whose base has the GUID `base` (0 for a full stream) is accepted. A replication
+    stream could set properties (mountpoint, sharenfs) and add datasets, a zvol would become a host device, and another
+    base would be searched in the entire zpool.
+
+    Raises:
+        DriverError: The stream is of any other kind.
+    """
     magic, form, kind, flags, identity, follows = _BEGINNING.unpack_from(head.ljust(_BEGINNING.size))
     if (magic, form & _FORMS, kind, flags & _CLONE, follows) != (_MAGIC, _SINGLE, _FILE_SYSTEM, 0, base):
         raise DriverError(
-            f"{member} is not a plain stream of ZFS that follows those before it in the backup: export the container "
-            "again without --optimized-storage"
+            f"{member} is not a plain ZFS stream based on the previous one in the backup. Export the "
+            "container again without --optimized-storage"
         )
     return int(identity)
 
 
 async def save(snapshot: str, base: str, file: Path) -> None:
-    """Writes a snapshot into a new file: the difference to `base`, or all of it for "". DriverError."""
+    """Write a snapshot's send stream to a new file, incremental from `base` unless that is ""."""
     with archive.writing(file) as descriptor:
         await command.run("zfs", "send", *(("-i", base) if base else ()), snapshot, stdout=descriptor)

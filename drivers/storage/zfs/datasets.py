@@ -1,8 +1,9 @@
-"""The datasets below one of ZFS: volumes, by the words of the `zfs` tool.
+"""Create, clone and delete the ZFS datasets of a pool's volumes with the `zfs` command.
 
-Owns that a copy outlives what it was made of. ZFS keeps a clone bound to a snapshot of its origin: whoever is removed
-first hands that snapshot to a clone of it, and it goes with the last one. Never asks ZFS to remove what depends on a
-dataset: it may be somebody else's."""
+A clone depends on a snapshot of its origin. So that copies outlive their source, deleting an origin first promotes one
+of its clones, and the snapshot is deleted with the last clone. Dependent datasets are never destroyed, since they may
+be someone else's.
+"""
 
 import os
 import re
@@ -22,24 +23,24 @@ from lxdnode.drivers.storage.base import DIRECTORIES
 logger = structlog.get_logger(__name__)
 
 NONE = "-"
-"""How the tool writes that a property has no value."""
+"""How `zfs` prints a property that has no value."""
 BUSY = re.compile(r"is busy")
 _ON_ITS_WAY = 64 << 20
-"""Bytes that may have been written to a dataset and are not counted yet."""
+"""Allowance in bytes for data that has been written to a dataset but not yet accounted."""
 _SNAPSHOT = re.compile(r".*@[0-9a-f]{32}")
-"""What our snapshots are called. Those that somebody else makes here have names that say something."""
+"""Matches this driver's snapshot names. Snapshots that administrators create have descriptive names."""
 _FOLDERS = {folder for folder, _mode in DIRECTORIES.values()}
 _removing: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
-"""By base: who removes a dataset makes another one an heir, which must not go meanwhile."""
+"""Deletion lock per base dataset. The clone being promoted must not be deleted at the same time."""
 
 
 async def zfs(*words: str) -> list[list[str]]:
-    """What the tool prints, as lines of fields. DriverError with its words."""
+    """Run `zfs` and return its output as rows of tab-separated fields, or raise `DriverError`."""
     return [line.split("\t") for line in os.fsdecode(await run("zfs", *words)).splitlines()]
 
 
 async def exists(dataset: str) -> bool:
-    """DriverError when the tool does not answer."""
+    """Return whether a ZFS dataset exists."""
     try:
         await zfs("list", "-H", "-o", "name", dataset)
     except DriverError as error:
@@ -50,39 +51,41 @@ async def exists(dataset: str) -> bool:
 
 
 async def get(dataset: str, *properties: str) -> list[str]:
-    """The values of some properties, numbers in bytes. DriverError."""
+    """Return the values of a dataset's properties, with sizes in bytes."""
     [values] = await zfs("list", "-H", "-p", "-o", ",".join(properties), dataset)
     return values
 
 
 async def destroy(*words: str) -> None:
-    """DriverError, also for what goes on being used."""
+    """Run `zfs destroy`, retrying for a few seconds while the dataset is busy."""
     await patiently(lambda: zfs("destroy", *words), BUSY)
 
 
 @dataclass(frozen=True)
 class Datasets:
-    """Those below the dataset `base`, by their names in it. Methods raise DriverError."""
+    """The ZFS datasets under `base`, addressed by relative name. Methods raise `DriverError` on failure."""
 
     base: str
 
     def path(self, name: str) -> str:
-        """The full name of a dataset, which is also what is mounted."""
+        """Return the full name of a dataset, which is also its mount source."""
         return f"{self.base}/{name}"
 
     async def all(self) -> list[str]:
-        """The names of all, those of directories of volumes included."""
+        """Return the relative names of all datasets, including the parent dataset of each volume type."""
         found = await zfs("list", "-H", "-r", "-t", "filesystem", "-o", "name", self.base)
         return [name.removeprefix(f"{self.base}/") for [name] in found if name != self.base]
 
     async def make(self, name: str) -> None:
-        """Makes an empty one."""
+        """Create an empty dataset."""
         await zfs("create", self.path(name))
 
     @asynccontextmanager
     async def frozen(self, *names: str) -> AsyncIterator[list[str]]:
-        """Has a snapshot of each of some, all of one moment, during the block; one that was cloned stays as long as a
-        clone of it."""
+        """Atomically snapshot several datasets for the duration of the `async with` block.
+
+        A snapshot that was cloned remains until its last clone is deleted.
+        """
         moment = uuid.uuid4().hex
         snapshots = [f"{self.path(name)}@{moment}" for name in names]
         await zfs("snapshot", *snapshots)
@@ -93,17 +96,17 @@ class Datasets:
                 await self.let_go(snapshots)
 
     async def let_go(self, snapshots: Iterable[str]) -> None:
-        """Has each of some snapshots go, or stay only as long as a clone of it."""
+        """Destroy snapshots, deferring each until its last clone is deleted."""
         for snapshot in snapshots:
             await destroy("-d", snapshot)
 
     async def clone(self, source: str, target: str) -> None:
-        """Makes one with what another one has at this moment, at once and without taking room."""
+        """Clone the current state of a dataset. This is instant and uses no space."""
         async with self.frozen(source) as [snapshot]:
             await zfs("clone", snapshot, self.path(target))
 
     async def duplicate(self, source: str, target: str) -> None:
-        """Makes one with what another one has at this moment, which shares nothing with it."""
+        """Create an independent copy of a dataset with `zfs send` and `zfs receive`."""
         async with self.frozen(source) as [snapshot]:
             read, write = os.pipe()
             name = f"copy {self.path(source)}"
@@ -116,20 +119,25 @@ class Datasets:
             await zfs("destroy", f"{self.path(target)}@{snapshot.partition('@')[2]}")
 
     async def tidy(self) -> None:
-        """Lets go of the snapshots that a daemon which died has left. Nobody works here."""
+        """Release the temporary snapshots that a previous daemon process left behind. The pool must be idle."""
         found = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,defer_destroy", self.base)
         left = [name for name, leaves in found if leaves == "off" and _SNAPSHOT.fullmatch(name)]
         try:
             await self.let_go(left)
         except DriverError as error:
-            logger.warning("a snapshot of a daemon that died stays", dataset=self.base, error=str(error))
+            logger.warning(
+                "failed to delete a snapshot left by a previous daemon process", dataset=self.base, error=str(error)
+            )
 
     async def delete(self, name: str) -> None:
-        """Removes one; nothing when there is none. DriverError when only a clone that is no volume could take over what
-        it depends on."""
+        """Delete a dataset if it exists, first promoting one of its clones if it has any.
+
+        Raises:
+            DriverError: Its only clones are datasets that are not volumes of this pool.
+        """
         path = self.path(name)
         async with _removing[self.base]:
-            if name in await self.all():  # The tool is not asked for it: it fails for names that it does not take.
+            if name in await self.all():  # Check the list, because `zfs` fails on names that it considers invalid.
                 clones = await self._clones(path)
                 heirs = [clone for clone in clones if self._is_volume(clone)]
                 if clones and not heirs:
@@ -139,12 +147,12 @@ class Datasets:
                 await destroy("-r", path)
 
     async def _clones(self, path: str) -> list[str]:
-        """Those of the newest snapshot that has any: who inherits that has all older ones too."""
+        """Return the clones of a dataset's newest cloned snapshot. Promoting one also moves all older snapshots."""
         found = await zfs("list", "-H", "-d", "1", "-t", "snapshot", "-S", "createtxg", "-o", "clones", path)
         return next((clones.split(",") for [clones] in found if clones not in ("", NONE)), [])
 
     async def require_own(self, *, alone: bool) -> None:
-        """DriverError when others have clones of volumes, or (`alone`) anything else below the base."""
+        """Raise `DriverError` if a volume has foreign clones or, with `alone`, if the base contains foreign datasets."""
         found = await zfs("list", "-H", "-r", "-t", "snapshot", "-o", "name,clones", self.base)
         for snapshot, clones in found:
             others = [one for one in clones.split(",") if one not in ("", NONE) and not self._is_volume(one)]
@@ -152,37 +160,44 @@ class Datasets:
                 raise DriverError(_needed(snapshot.partition("@")[0], others))
         others = [self.path(name) for name in await self.all() if name.partition("/")[0] not in _FOLDERS]
         if alone and others:
-            raise DriverError(f"{', '.join(others)} would go with {self.base}, and is no volume of it: move it away")
+            raise DriverError(
+                f"Deleting {self.base} would also destroy {', '.join(others)}, which is not one of its volumes. "
+                "Move it away first"
+            )
 
     def _is_volume(self, path: str) -> bool:
         folder, _, name = path.removeprefix(f"{self.base}/").partition("/")
         return path.startswith(f"{self.base}/") and folder in _FOLDERS and bool(name)
 
     async def rename(self, name: str, new: str) -> None:
-        """Gives one another name."""
+        """Rename a dataset within the pool."""
         await zfs("rename", self.path(name), self.path(new))
 
     async def limit(self, name: str, size: int, *, alone: bool) -> None:
-        """Limits one to `size` bytes, 0 for no limit. `alone`: without what only older states of it take."""
+        """Limit a dataset to `size` bytes (0 for no limit). With `alone`, snapshots do not count (`refquota`)."""
         limits = {"refquota": size if alone else 0, "quota": 0 if alone else size}
         await zfs("set", *(f"{key}={value or 'none'}" for key, value in limits.items()), self.path(name))
 
     async def usage(self, name: str, *, alone: bool) -> int:
-        """Bytes that count towards the limit of one."""
+        """Return the bytes that count towards a dataset's quota. With `alone`, snapshots do not count."""
         return int((await get(self.path(name), "referenced" if alone else "used"))[0])
 
 
 def _needed(path: str, clones: Iterable[str]) -> str:
-    """Why a dataset stays."""
+    """Return the error message for a dataset that cannot be deleted because it has foreign clones."""
     names = ", ".join(clones)
     return (
-        f'{path} is needed by what somebody has cloned of it ({names}): remove that, or run "zfs promote" on it first'
+        f'{path} is needed by clones that are not volumes of this pool ({names}). Destroy them or run "zfs '
+        'promote" on them first'
     )
 
 
 async def _inherit(heir: str, path: str) -> None:
-    """Hands the snapshots of a dataset to a clone of them. They count towards its quota from then on: without more of
-    that, one that is nearly full could not take them, and its origin would stay for ever."""
+    """Promote a clone so that it takes over the snapshots of the dataset `path`.
+
+    Its quota is raised to cover them. Otherwise a nearly full clone could not be promoted, and its origin could never
+    be deleted.
+    """
     quota, used = map(int, await get(heir, "quota", "used"))
     if quota:
         [taken] = await get(path, "used")

@@ -1,6 +1,4 @@
-"""Pools on ZFS: a dataset with one for each volume.
-
-Owns which dataset a volume is; leaves the words of `zfs` to `datasets.py`."""
+"""Storage pools on ZFS, with one child dataset per volume."""
 
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -24,17 +22,19 @@ from lxdnode.drivers.undo import Undo
 logger = structlog.get_logger(__name__)
 _KINDS = {directory: kind for kind, (directory, _mode) in DIRECTORIES.items()}
 _NO_OLD_STATES = "mntpoint=/dev/null"
-"""Whoever opens `.zfs/snapshot/NAME` in a file system has the host mount that snapshot below this path. Root in a
-container with a volume could read what was deleted of it, or of the one that it is a copy of. ZFS's own program for
-mounts would give the true path, so it is left out (`-i`)."""
+"""Disables `.zfs/snapshot/NAME`, which makes the host automount a snapshot under this path. Container root could use it
+to read files that were deleted from a volume or its origin. `mount -i` skips ZFS's mount helper, which would pass the
+real path.
+"""
 _MODULE = Path("/sys/module/zfs/version")
 
 
 class Zfs(Mounting, Sender):
-    """`source` is a zpool or a dataset, the pool's own file (when nothing is given), or a block device, in whose place
-    the zpool that is made on it is kept.
+    """The `zfs` storage driver.
 
-    A restore would not have to lose newer snapshots here. Those who use LXD count on it."""
+    `source` is a zpool, a dataset, a loop file (the default) or a block device. For a device, the name of the zpool
+    created on it is stored instead. A restore deletes newer snapshots only because LXD users expect that.
+    """
 
     name: ClassVar[str] = "zfs"
     version: ClassVar[str] = _MODULE.read_text().strip() if _MODULE.exists() else ""
@@ -60,11 +60,11 @@ class Zfs(Mounting, Sender):
         return own.config
 
     async def delete(self) -> None:
-        """A zpool that cannot be opened goes with its file, or stays as it is on its device."""
+        """Delete the pool. A zpool that cannot be imported is deleted with its loop file, or left intact on its device."""
         try:
             await self._place.attach()
         except DriverError as error:
-            logger.warning("a storage pool goes whose zpool cannot be opened", pool=self.pool, error=str(error))
+            logger.warning("deleting a storage pool whose zpool cannot be imported", pool=self.pool, error=str(error))
         await self._take_down()
         await self._place.release()
 
@@ -78,11 +78,11 @@ class Zfs(Mounting, Sender):
     async def _attach(self) -> None:
         await self._place.attach()
         if not await self._place.is_taken():
-            raise DriverError(f'The ZFS dataset "{self._place.dataset}" of storage pool "{self.pool}" is not there')
+            raise DriverError(f'The ZFS dataset "{self._place.dataset}" of storage pool "{self.pool}" does not exist')
         await self._place.make_folders()
 
     async def _detach(self) -> None:
-        """A zpool is in nobody's way."""
+        """Do nothing: the zpool can stay imported."""
 
     async def _tidy(self) -> None:
         await self._datasets.tidy()
@@ -114,7 +114,7 @@ class Zfs(Mounting, Sender):
 
     async def delete_volume(self, volume: Volume) -> None:
         async with Undo() as undo:
-            undo.add(f"mount {volume} again", self._appear, volume)  # Somebody may need it, so that it stays.
+            undo.add(f"mount {volume} again", self._appear, volume)  # It stays if a foreign clone depends on it.
             await super().delete_volume(volume)
 
     async def _destroy(self, volume: Volume) -> None:
@@ -129,14 +129,14 @@ class Zfs(Mounting, Sender):
             await self._appear(volume)
 
     async def unpack(self, tarball: Path, volumes: Mapping[str, Volume]) -> None:
-        """Makes volumes of the streams of a backup: see `backups.unpack`."""
+        """Create volumes from the ZFS streams of an optimized backup. `volumes` is keyed by path in the tarball."""
         await backups.unpack(self._datasets, tarball, {member: _name_of(one) for member, one in volumes.items()})
         for volume in volumes.values():
             await self._appear(volume)
 
     @asynccontextmanager
     async def copies(self, volumes: Sequence[Volume], still: Still | None) -> AsyncIterator[list[Volume]]:
-        """Clones of what some volumes have now, during the block."""
+        """Yield temporary clones of the given volumes."""
         copies = [streams.spare_volume() for _ in volumes]
         await self.copy_volumes(volumes, copies, still=still)
         try:
@@ -147,7 +147,7 @@ class Zfs(Mounting, Sender):
                     await self.delete_volume(copy)
 
     async def save(self, copies: Sequence[Volume], files: Sequence[Path]) -> None:
-        """Writes the streams of a backup. The first of the `copies` is made equal to each of the others in turn."""
+        """Write the ZFS streams of an optimized backup. The first copy is synced to each of the others in turn."""
         line, base = copies[0], ""
         async with AsyncExitStack() as stack:
             for copy, file in zip(copies, files, strict=True):
@@ -168,17 +168,17 @@ class Zfs(Mounting, Sender):
         return await self._datasets.usage(_name_of(volume), alone=self._is_alone(volume.config))
 
     def _is_alone(self, config: Mapping[str, str]) -> bool:
-        """Whether older states of a volume do not count."""
+        """Return whether a volume's quota excludes snapshots (`zfs.use_refquota`)."""
         return is_true(config.get("zfs.use_refquota") or self.config.get("volume.zfs.use_refquota"))
 
 
 def _name_of(volume: Volume) -> str:
-    """That of its dataset: the snapshots of a container lie side by side with those of others."""
+    """Return a volume's relative dataset name. Snapshots of all containers are siblings, named CONTAINER:SNAPSHOT."""
     return f"{DIRECTORIES[volume.kind][0]}/{volume.name.replace('/', ':', 1)}"
 
 
 def _volume_of(name: str) -> Volume | None:
-    """The volume of a dataset, None for one that holds others."""
+    """Return the volume that a dataset stands for, or None if the dataset is not a volume."""
     directory, slash, own = name.partition("/")
     if not slash or directory not in _KINDS:
         return None

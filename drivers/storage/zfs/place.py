@@ -1,6 +1,7 @@
-"""What a pool on ZFS stands on: the dataset that holds its volumes, and the zpool, file or device below it.
+"""Create, claim and release the root dataset of a ZFS pool, and the zpool, loop file or device under it.
 
-Owns whose a dataset is, by a property of it, and that nothing foreign is taken or removed with it."""
+Ownership is recorded in a dataset property, so that foreign datasets are never adopted or deleted.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,14 +15,14 @@ from lxdnode.drivers.storage.zfs.datasets import BUSY, NONE, Datasets, destroy, 
 from lxdnode.drivers.undo import Undo
 
 _OWNER = "lxd-node:pool"
-"""The state directory and the name of the pool that has a dataset."""
+"""Property that holds the state directory and name of the pool that owns a dataset."""
 _MADE = "lxd-node:made"
-"""What goes with the pool: its zpool, its dataset, or nothing but what lies in that."""
+"""Property that records what was created for the pool and is deleted with it: "zpool", "dataset" or unset."""
 _PROPERTIES = {"mountpoint": "legacy", "acltype": "posixacl", "xattr": "sa", "setuid": "on", "exec": "on"}
 
 
 class Place:
-    """That of one pool. Methods raise DriverError, and can be repeated."""
+    """The backing storage of one ZFS pool. Methods are idempotent and raise `DriverError` on failure."""
 
     def __init__(self, state: Path, pool: str, config: Mapping[str, str]) -> None:
         self._pool = pool
@@ -32,7 +33,7 @@ class Place:
 
     @property
     def dataset(self) -> str:
-        """The one that holds the volumes; it may not be there yet."""
+        """The name of the dataset that contains the pool's volumes. It may not exist yet."""
         return self._config.get("zfs.pool_name") or (self._source if self._is_dataset else self._pool)
 
     @property
@@ -48,11 +49,11 @@ class Place:
         return bool(self._source) and not self._source.startswith("/")
 
     async def is_taken(self) -> bool:
-        """Whether this pool has its dataset already."""
+        """Return whether the root dataset exists and is marked as this pool's."""
         return await exists(self.dataset) and (await get(self.dataset, _OWNER))[0] == self._owner
 
     async def take(self) -> dict[str, str]:
-        """Has the dataset, made or found; returns the keys that say where it is."""
+        """Create or adopt the root dataset, and return the configuration keys that locate it."""
         size = ""
         if not await self.is_taken():
             size = await self._make()
@@ -61,14 +62,14 @@ class Place:
         return {"source": source, "size": size or self._config.get("size", ""), "zfs.pool_name": self.dataset}
 
     async def make_folders(self) -> None:
-        """Has the datasets that hold volumes. A daemon that died, or an older version, has made only some."""
+        """Create the missing parent dataset of each volume type. A crash or an older version may have left some out."""
         there = await Datasets(self.dataset).all()
         for directory, _mode in DIRECTORIES.values():
             if directory not in there:
                 await zfs("create", "-p", f"{self.dataset}/{directory}")
 
     async def _make(self) -> str:
-        """Returns the size of the pool's own file, "" without one."""
+        """Create or adopt the zpool or dataset. Returns the size of the loop file, or "" if there is none."""
         if self._is_own_file:
             size = self._config.get("size") or f"{disks.usual_size(self._file.parent.parent)}GiB"
             async with Undo() as undo:
@@ -86,7 +87,7 @@ class Place:
 
     async def _make_zpool(self, disk: Path) -> None:
         if await exists(self._zpool):
-            raise DriverError(f'A zpool "{self._zpool}" exists already: give another zfs.pool_name')
+            raise DriverError(f'A zpool "{self._zpool}" already exists. Specify a different zfs.pool_name')
         properties = {**_PROPERTIES, "compression": "on", _OWNER: self._owner, _MADE: "zpool"}
         words = [word for name, value in properties.items() for word in ("-O", f"{name}={value}")]
         await run("zpool", "create", "-m", "legacy", *words, self.dataset, disk)
@@ -107,7 +108,7 @@ class Place:
         await zfs("set", *words, self.dataset)
 
     async def _require_free(self) -> None:
-        """DriverError when the dataset is another pool's, or would lie in that and go with it."""
+        """Raise `DriverError` if the dataset belongs to another pool, or is inside one and would be deleted with it."""
         found = self.dataset
         while not await exists(found):
             found = found.rpartition("/")[0]
@@ -116,8 +117,11 @@ class Place:
             raise DriverError(f'LXD already uses ZFS dataset "{found}" for pool "{owner}"')
 
     async def release(self) -> None:
-        """Removes all volumes, and what was made for the pool. DriverError when somebody else has anything there that
-        would go with it."""
+        """Delete all volumes, and the zpool, dataset and loop file if they were created for the pool.
+
+        Raises:
+            DriverError: That would destroy foreign datasets or clones.
+        """
         if await self.is_taken():
             [made] = await get(self.dataset, _MADE)
             datasets = Datasets(self.dataset)
@@ -133,14 +137,14 @@ class Place:
         self._remove_file()
 
     async def _empty(self, datasets: Datasets) -> None:
-        """One by one, since ZFS would take clones of others along that were made meanwhile."""
+        """Delete the pool's datasets one by one. A recursive destroy would include foreign clones created meanwhile."""
         folders = [folder for folder, _mode in DIRECTORIES.values()]
         found = [name for name in await datasets.all() if name.partition("/")[0] in folders]
         for name in sorted(found, key=lambda name: name in folders):
             await datasets.delete(name)
 
     async def grow(self) -> None:
-        """See `Driver.grow`."""
+        """Grow a loop-backed zpool to the configured size."""
 
         async def spread() -> None:
             await run("zpool", "online", "-e", self._zpool, self._file)
@@ -154,7 +158,7 @@ class Place:
             self._file.unlink(missing_ok=True)
 
     async def attach(self) -> None:
-        """Has the zpool there, after a reboot too, unless it has gone or is not made yet."""
+        """Import the zpool if necessary, such as after a reboot. Does nothing if it does not exist."""
         if self._config.get("zfs.pool_name") and not await exists(self._zpool):
             where = ("-d", self._file.parent) if self._is_own_file else ()
             try:

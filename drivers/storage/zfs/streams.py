@@ -1,7 +1,8 @@
-"""Volumes as streams of `zfs send`: members send them to each other.
+"""Transfer volumes between members as `zfs send` streams.
 
-Owns which snapshots are sent, so that what volumes have in common goes once and stays so. A first line says which
-dataset each stream is for, and to which one before it that is the difference. Both sides trust each other."""
+Snapshots are chosen so that data shared between volumes is sent once and stays shared. A leading JSON line lists each
+stream's dataset and its base stream. Both sides must trust each other.
+"""
 
 import json
 import subprocess
@@ -16,17 +17,21 @@ from lxdnode.drivers.storage.base import Kind, Volume
 from lxdnode.drivers.storage.zfs.datasets import Datasets, zfs
 
 _RECEIVE = 'while [ $# != 0 ]; do zfs receive -u ${1:+-o "origin=$1"} "$2" || exit; shift 2; done'
-"""Makes one snapshot after the other: each has before it the one that it is a clone of, or nothing."""
+"""Receives one snapshot after another. Arguments are pairs of clone origin (or "") and snapshot name."""
 
 
 def spare_volume() -> Volume:
-    """A new name for what is needed while streams are made or received. The next daemon removes what is left so."""
+    """Return a new temporary volume name for use during a transfer. The next daemon process deletes leftovers."""
     return Volume(Kind.IMAGE, f".streams-{uuid.uuid4()}")
 
 
 async def send(datasets: Datasets, names: Sequence[str]) -> AsyncGenerator[bytes, None]:
-    """Some datasets as they are at one moment. DriverError, perhaps after many blocks; also when one is removed
-    meanwhile from which these were copied, since what they share gets another name then."""
+    """Stream a consistent point-in-time state of several datasets.
+
+    Raises:
+        DriverError: Sending failed, possibly after some blocks were yielded. This also happens if their origin is
+            deleted meanwhile, which renames the shared snapshots.
+    """
     async with datasets.frozen(*names) as ends:
         steps = await _plan(datasets, ends)
         numbers = {_dataset(end): number for number, end in enumerate(ends)}
@@ -52,10 +57,14 @@ async def _plan(datasets: Datasets, ends: Sequence[str]) -> list[tuple[str, str 
 
 
 def plan(ends: Sequence[str], origins: Mapping[str, str], moments: Mapping[str, int]) -> list[tuple[str, str | None]]:
-    """The snapshots that are sent for those in `ends`, each with the one to which it is told as a difference, if any:
-    `ends`, and of what some of them come from the newest snapshot that is common to just these.
+    """Choose the snapshots to send and the incremental base of each, or None for a full stream.
 
-    `origins`: the snapshot from which each dataset was cloned. `moments`: that of each snapshot, as a number."""
+    These are the snapshots in `ends`, plus the newest common ancestor of each group of them.
+
+    Args:
+        origins: The snapshot from which each dataset was cloned.
+        moments: The creation transaction number of each snapshot.
+    """
     ways = [_way(end, origins, moments) for end in ends]
     common: dict[frozenset[int], str] = {}
     for snapshot in sorted({one for way in ways for one in way.values()}, key=moments.__getitem__):
@@ -70,9 +79,9 @@ def plan(ends: Sequence[str], origins: Mapping[str, str], moments: Mapping[str, 
 
 
 def _way(end: str, origins: Mapping[str, str], moments: Mapping[str, int]) -> dict[str, str]:
-    """How a snapshot came to be: by datasets, the newest first, the last snapshot of each that it has all of."""
+    """Return a snapshot's ancestry, newest first: for each dataset, the latest snapshot that it descends from."""
     way = {}
-    while end in moments:  # What lies outside of the pool is not ours to send.
+    while end in moments:  # Stop at origins outside the pool.
         way[_dataset(end)] = end
         end = origins[_dataset(end)]
     return way
@@ -83,8 +92,11 @@ def _dataset(snapshot: str) -> str:
 
 
 async def receive(datasets: Datasets, names: Sequence[str], chunks: AsyncIterator[bytes]) -> None:
-    """Makes datasets of these names of what `send` gave. DriverError; what was made stays then, for the caller to
-    remove."""
+    """Create datasets with the given names from the output of `send`.
+
+    Raises:
+        DriverError: Receiving failed. The caller must delete what was created.
+    """
     head = b""
     async for chunk in chunks:
         head += chunk

@@ -1,1 +1,1 @@
-"""Backups of containers: tarballs that leave this cluster, and come back."""
+"""Export and import of container backup tarballs."""

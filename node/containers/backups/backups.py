@@ -1,8 +1,8 @@
-"""Backups of this member's containers: made, renamed and removed, and tarballs that become containers again
-(spec/containers.md 12).
+"""Create, rename and delete backups of this member's containers (API extension `container_backup`).
 
-Owns the files in `backups/`, which bear the ids of their documents so that no rename touches them, and what a daemon
-that died left half done. They never leave this member; refuses to act upon an expiry."""
+Backup files are stored in `backups/` on this member only. They are named by record ID, so a rename does not touch them.
+Leftovers from a daemon crash are cleaned up at startup. This module does not delete expired backups.
+"""
 
 import uuid
 from collections.abc import Callable
@@ -34,29 +34,38 @@ _STAGE = ".stage-"
 
 
 class Backups:
-    """Containers and backups are given by id. Methods raise NodeError with LXD's words, or DriverError with the
-    host's."""
+    """Manager for the container backups on this member.
+
+    Methods take container and backup IDs. They raise NodeError with LXD's messages, or DriverError if a host operation
+    fails.
+    """
 
     def __init__(self, node: Node, storage: Storage, runner: Runner) -> None:
         self._node = node
         self._storage = storage
         self._runner = runner
         self._unfinished = list(self.directory.glob(".*"))
-        """What a daemon of before left; tarballs of clients may come before it is removed."""
+        """Temporary files left by a previous daemon process. Listed now because new uploads can arrive before cleanup.
+        """
 
     @property
     def directory(self) -> Path:
-        """Where the files are."""
+        """Directory that holds the backup files."""
         return self._node.directory / "backups"
 
     def path(self, id: str) -> Path:
-        """The file of a backup."""
+        """Return the path of a backup's tarball."""
         return path_of(self._node.directory, id)
 
     async def create(self, container: str, backup: Backup, author: str, compressor: str = "") -> None:
-        """Makes a backup, compressed in the server's own way if not by `compressor`. A container that
-        runs is copied first, frozen for the end of that, and goes on while its copy is packed; one that does not run
-        cannot start meanwhile."""
+        """Create a backup of a container.
+
+        A running container is first copied, frozen for the last part of the copy, and keeps running while the copy is
+        packed. A stopped container cannot be started during the backup.
+
+        Args:
+            compressor: Compression algorithm. Defaults to the server's `backups.compression_algorithm`.
+        """
         compressor = compressor or self._node.settings.get("backups.compression_algorithm")
         await self._node.until_ready()
         self.directory.mkdir(mode=0o700, exist_ok=True)
@@ -66,9 +75,9 @@ class Backups:
         async with AsyncExitStack() as stack, Undo() as undo:
             # A running container is unlocked while tar packs. A snapshot deleted then would be exported empty.
             stack.enter_context(self._node.locks.pin(container, "backup"))
-            undo.add("forget the backup", self._forget, container, id)
-            undo.add("remove its file", self.path(id).unlink, True)
-            undo.add("remove the copy", tree.remove, stage)
+            undo.add("delete the backup record", self._forget, container, id)
+            undo.add("remove the backup file", self.path(id).unlink, True)
+            undo.add("remove the staging copy", tree.remove, stage)
             pack = self._pack_streams if self._has_streams(container, backup) else self._pack_files
             with interruptible():
                 await pack(container, id, stage, backup.container_only, compressor)
@@ -77,7 +86,7 @@ class Backups:
             await self._write(author, "create", lambda draft: backup_rules.confirm(draft, container, id), undo)
 
     def _has_streams(self, container: str, backup: Backup) -> bool:
-        """Whether it is made of streams. Where a pool has none, LXD makes plain backups as well."""
+        """Return whether to create an optimized backup. As in LXD, pools without support get a plain backup."""
         pool = expand(self._node.store.view(), container).container.pool
         return backup.optimized_storage and self._storage.streams.are_saved(pool)
 
@@ -138,17 +147,17 @@ class Backups:
         return await backup_format.write(view, found, snapshots, pool, location, optimized=optimized)
 
     async def rename(self, container: str, id: str, new: str, author: str) -> None:
-        """Gives a backup another name."""
+        """Rename a backup."""
         await self._write(author, "rename", lambda draft: backup_rules.rename(draft, container, id, new))
 
     async def delete(self, container: str, id: str, author: str) -> None:
-        """Removes a backup."""
+        """Delete a backup's file and database record."""
         await self._write(author, "delete", lambda draft: backup_rules.condemn(draft, container, id))
         self.path(id).unlink(missing_ok=True)
         await self._forget(container, id)
 
     async def finish(self) -> None:
-        """Removes what a daemon that died was making or removing."""
+        """Clean up backups whose creation or deletion was interrupted by a daemon crash."""
         for path in self._unfinished:
             with left_work(path=str(path)):
                 await tree.remove(path)
@@ -158,7 +167,7 @@ class Backups:
                 await self._forget(container, id)
 
     async def _forget(self, container: str, id: str) -> None:
-        await self._node.forget(lambda draft: backup_rules.forget(draft, container, id), "forget backup")
+        await self._node.forget(lambda draft: backup_rules.forget(draft, container, id), "delete record of backup")
 
     async def _write(self, author: str, what: str, rule: Callable[[Draft], None], undo: Undo | None = None) -> None:
         await self._node.store.transact(rule, author=author, request=f"{what} backup", undo=undo, waits=True)

@@ -1,7 +1,8 @@
-"""`index.yaml` and `backup.yaml`: what a backup says of its container (spec/containers.md 12).
+"""Encode and parse the backup metadata files `index.yaml` and `backup.yaml`.
 
-Owns both texts, written as LXD 5.0 reads them and read as LXD 3.3 and 5.0 write them; refuses to touch files. Reading
-may take a second or two: call it from a worker thread."""
+Output is compatible with LXD 5.0. Input from LXD 3.3 and 5.0 is accepted. This module does no file I/O. Parsing can
+take a second or two, so call it from a worker thread.
+"""
 
 from datetime import UTC, datetime
 from typing import Any, TypeVar
@@ -25,7 +26,7 @@ _NULL = ("null", "~", "")
 
 
 class Saved(msgspec.Struct):
-    """A container, or a snapshot, as it was saved; of a snapshot's name the last part counts."""
+    """A container or snapshot entry in `backup.yaml`. Only the last component of a snapshot's name is used."""
 
     name: str = ""
     architecture: str = ""
@@ -41,7 +42,7 @@ class Saved(msgspec.Struct):
 
 
 def saved(found: Expanded) -> Saved:
-    """A container, or a snapshot seen as one, as a backup would have saved it."""
+    """Convert an expanded container or snapshot to its `backup.yaml` entry."""
     return Saved(
         name=found.name,
         architecture=found.container.architecture,
@@ -57,7 +58,7 @@ def saved(found: Expanded) -> Saved:
 
 
 class Description(msgspec.Struct):
-    """`backup.yaml`; `instance` is how newer servers call the container."""
+    """Contents of `backup.yaml`. Newer LXD servers write `instance` instead of `container`."""
 
     container: Saved | None = None
     instance: Saved | None = None
@@ -65,7 +66,12 @@ class Description(msgspec.Struct):
 
 
 class Index(msgspec.Struct):
-    """`index.yaml`. `optimized`: streams of the storage driver instead of files. `config`: what backup.yaml says."""
+    """Contents of a backup's `index.yaml`.
+
+    Attributes:
+        optimized: The backup holds storage driver send streams instead of plain files.
+        config: Embedded copy of `backup.yaml`.
+    """
 
     name: str = ""
     backend: str = ""
@@ -80,18 +86,30 @@ class _Header(msgspec.Struct):
 
 
 def read_subvolumes(text: bytes) -> tuple[Subvolume, ...]:
-    """The subvolumes within volumes that `optimized_header.yaml` names. Invalid for what is none."""
+    """Parse `optimized_header.yaml` and return the nested subvolumes that it lists.
+
+    Raises:
+        Invalid: The text cannot be parsed.
+    """
     header = _decode(text or b"{}", _Header, "optimized_header.yaml")
     return tuple(one for one in header.subvolumes if one.path != "/")
 
 
 def read_index(text: bytes) -> Index:
-    """Invalid for what is none."""
+    """Parse a backup's `index.yaml`.
+
+    Raises:
+        Invalid: The text cannot be parsed.
+    """
     return _decode(text, Index, "index.yaml")
 
 
 def read_description(text: bytes) -> Description:
-    """Invalid for what is none."""
+    """Parse a backup's `backup.yaml`.
+
+    Raises:
+        Invalid: The text cannot be parsed.
+    """
     return _decode(text, Description, "backup.yaml")
 
 
@@ -103,7 +121,7 @@ def _decode(text: bytes, kind: type[T], name: str) -> T:
 
 
 def _without_nulls(document: Any) -> Any:
-    """Records without the fields that have no value; the maps `config` and `devices` of free keys stay as they are."""
+    """Drop null fields from parsed backup metadata. The free-form `config` and `devices` maps are left unchanged."""
     if isinstance(document, list):
         return [_without_nulls(one) for one in document]
     if not isinstance(document, dict) or ("config" not in document and "name" not in document):
@@ -117,9 +135,14 @@ def _without_nulls(document: Any) -> Any:
 async def write(
     view: View, found: Expanded, snapshots: list[Snapshot], pool: Pool, location: str, *, optimized: bool = False
 ) -> tuple[bytes, bytes]:
-    """The texts of index.yaml and backup.yaml. `location`: the member's name. `optimized`: see `Index`.
+    """Return the contents of `index.yaml` and `backup.yaml` for a container.
 
-    A worker thread writes them out: with all the keys that an image can bring that takes seconds for each snapshot."""
+    Encoding runs in a worker thread: with all the keys that an image can add, it takes seconds per snapshot.
+
+    Args:
+        location: Name of the container's cluster member.
+        optimized: The backup holds storage driver send streams instead of plain files.
+    """
     description = {
         "container": _container(found, location),
         "snapshots": [_snapshot(view, found.id, one) for one in snapshots],
@@ -141,7 +164,7 @@ async def write(
 
 
 def write_header(subvolumes: list[Subvolume]) -> bytes:
-    """The text of optimized_header.yaml: which subvolume each stream is."""
+    """Return the contents of `optimized_header.yaml`, which maps each send stream to its subvolume."""
     return _encode({"subvolumes": [msgspec.structs.asdict(one) | {"uuid": ""} for one in subvolumes]})
 
 
@@ -150,7 +173,7 @@ def _encode(document: dict[str, Any]) -> bytes:
 
 
 def _fields(found: Expanded) -> dict[str, Any]:
-    """What a container and a snapshot have in common."""
+    """Return the `backup.yaml` fields that containers and snapshots have in common."""
     return {
         "architecture": found.container.architecture,
         "config": dict(found.local),
@@ -193,9 +216,10 @@ def _volume(name: str, location: str) -> dict[str, Any]:
 
 
 def _copied(devices: Devices) -> Devices:
-    """Apart from one another: YAML would write what occurs twice as an alias."""
+    """Deep-copy a device map, because YAML would write an object that occurs twice as an alias."""
     return {name: dict(device) for name, device in devices.items()}
 
 
 def _time(seconds: float) -> str:
-    return moment(seconds).isoformat(timespec="microseconds").replace("+00:00", "Z")  # strftime pads no year.
+    # strftime does not zero-pad the year.
+    return moment(seconds).isoformat(timespec="microseconds").replace("+00:00", "Z")

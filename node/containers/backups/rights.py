@@ -1,7 +1,9 @@
-"""What of a configuration gives a container rights on its host, or the data of others, or keeps these from running.
+"""Reject backup imports whose configuration is dangerous to the host.
 
-Owns that list, and the refusal of backups that bring any of it: who imports one has not written its configuration, and
-may not know. Who sets such a key does, and is let."""
+This covers settings that grant host privileges, expose other users' data or can starve other containers. The user who
+imports a backup did not write its configuration and may not know what it contains. Setting the same keys explicitly is
+allowed.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Set
 
@@ -23,35 +25,40 @@ _KEYS = (
     *("linux.kernel_modules", "raw.apparmor", "raw.idmap", "raw.lxc", "raw.seccomp", "security.idmap.base"),
     *(f"security.syscalls.{name}" for name in ("allow", "deny", "blacklist", "whitelist")),
 )
-"""A list of system calls also holds for our processes on their way into the container, and can have a call that gives
-up something of the host fail, or seem to be done."""
+"""Keys that are privileged with any value. A syscall filter also applies to the daemon's own processes as they enter
+the container, and could make a call that drops host privileges fail or falsely succeed.
+"""
 _KERNEL_LIMITS = "limits.kernel."
 _HARMLESS_LIMITS = frozenset(
     "as core cpu data fsize locks memlock msgqueue nice nofile nproc rss rttime sigpending stack".split()
 )
-"""All but `rtprio`, which LXC also knows by its number: with a real-time priority processes take all processors for
-themselves, whatever `limits.cpu` and the like say."""
+"""All resource limits except `rtprio`, which LXC also accepts by number. Real-time processes can monopolize all CPUs
+regardless of `limits.cpu` and similar keys.
+"""
 _SWITCHES = ("nvidia.runtime", "security.devlxd.images", "security.privileged")
-"""NVIDIA's program runs beside the files of the host, with the container's environment. The images that /dev/lxd gives
-may be private ones of another server."""
+"""Keys that are privileged when true. The NVIDIA hook runs on the host file system with the container's environment.
+Images served through /dev/lxd may be private images of another server.
+"""
 _DENIALS = ("security.syscalls.deny_default", "security.syscalls.blacklist_default")
-"""Without it, and with a whitelist, root in a container has subvolumes of btrfs, for which its disk has no limit."""
+"""Keys that are privileged when false. Without the default deny list, or with an allow list, container root can create
+btrfs subvolumes that escape its disk quota.
+"""
 _WAITS = ("boot.autostart.delay", "boot.host_shutdown_timeout")
 _LONGEST = 3600
-"""Seconds for which a container may keep the others from starting after a reboot, or the host from ending."""
+"""Maximum seconds for which a container may delay other containers' autostart or the host's shutdown."""
 _PROCESSES, _IDS = "limits.processes", "security.idmap.size"
 _SUBNETS = ("maas.subnet.ipv4", "maas.subnet.ipv6")
 _SCHEDULE, _MOST_PER_HOUR = "snapshots.schedule", 4
-"""Snapshots take disk space beyond the container's quota, and room in the cluster database."""
+"""Snapshots use disk space outside the container's quota, and space in the cluster database."""
 _MOST_DEVICES = 64
-"""A bridge has 1023 ports for all containers, and the daemon answers nobody while it names thousands of nics."""
-_STREAMS = "streams of ZFS (the kernel believes what they say)"
+"""A bridge has 1023 ports for all containers, and naming thousands of NICs blocks the daemon."""
+_STREAMS = "ZFS send streams (the kernel trusts their contents)"
 Bridges = Set[tuple[str, str | None]]
-"""(bridge, VLAN) of the places that are meant for containers. The VLAN is "" for none, None for any."""
+"""(bridge, VLAN) pairs that containers may attach to. The VLAN is "" for untagged and None for any."""
 
 
 def granted(config: Mapping[str, str], devices: Devices, bridges: Bridges) -> list[str]:
-    """The keys and devices that give such rights, in words."""
+    """Return descriptions of the configuration keys and devices that grant host privileges."""
     keys = [key for key in _KEYS if config.get(key)]
     keys += [key for key in _SWITCHES if is_true(config.get(key))]
     limits = (key for key in config if key.startswith(_KERNEL_LIMITS) and config[key])
@@ -66,7 +73,7 @@ def granted(config: Mapping[str, str], devices: Devices, bridges: Bridges) -> li
 
 
 def granted_to(view: View, found: Expanded) -> list[str]:
-    """What `granted` says of a container with its profiles."""
+    """Return the privileged keys and devices of a container, including those from its profiles."""
     return granted(found.config, found.devices, _bridges(view))
 
 
@@ -74,12 +81,15 @@ def _is_more(value: str, most: int) -> bool:
     try:
         return parse_integer(value) > most
     except ValueError:
-        return False  # Whoever makes the container refuses it.
+        return False  # Container creation rejects the invalid value.
 
 
 def _is_harmless(device: Mapping[str, str], bridges: Bridges) -> bool:
-    """A `host_name` is not: firewalls trust interfaces by their names. Nor is a subnet of MAAS: the container gets an
-    address there, and a name in the DNS."""
+    """Return whether a device is safe to import from an untrusted backup.
+
+    A NIC with `host_name` is unsafe because firewalls trust interfaces by name. A NIC with a MAAS subnet is unsafe
+    because the container gets an address and a DNS name there.
+    """
     if device.get("type") != "nic":
         return device.get("type") == "none" or is_root(device)
     nic = wired(device)
@@ -94,8 +104,11 @@ def _place(nic: Mapping[str, str]) -> tuple[str, str]:
 
 
 def _bridges(view: View) -> Bridges:
-    """Our networks, and what every container is on. Another bridge of the host may lead to its management network, and
-    so may another VLAN. A port of Open vSwitch without a VLAN is in all of them."""
+    """Return the bridges that imported containers may use: managed networks and those of the default profile.
+
+    Any other host bridge or VLAN may lead to the management network. An Open vSwitch port without a VLAN is a member of
+    all VLANs.
+    """
     usual = map(wired, view.named(PROFILES, "default")[1].devices.values())
     return {(one.name, None) for _, one in view.all(NETWORKS)} | {_place(nic) for nic in usual if nic.get("parent")}
 
@@ -109,8 +122,11 @@ def _describe(name: str, device: Mapping[str, str]) -> str:
 
 
 def check_backup(view: View, index: Index, saved: Iterable[Saved]) -> None:
-    """Refuses a backup whose container, or a snapshot of it, would have such rights, also by a profile of ours that it
-    chooses. NodeError that names them."""
+    """Check that a backup's container and snapshots request no host privileges, directly or through profiles.
+
+    Raises:
+        NodeError: The backup has privileged settings. The message lists them.
+    """
     bridges, found = _bridges(view), dict[str, None]()
     for part in saved:
         found |= dict.fromkeys((*granted(part.config, part.devices, bridges), *_chosen(view, part, bridges)))
@@ -119,15 +135,18 @@ def check_backup(view: View, index: Index, saved: Iterable[Saved]) -> None:
         found[_STREAMS] = None
     if found:
         raise NodeError(
-            f"The backup of {index.name} brings what gives it rights on this host: {', '.join(found)}. It is not an "
-            "unmodified export of this cluster. If you trust its author, import it again after "
+            f"The backup of {index.name} has settings that grant privileges on this host: {', '.join(found)}. "
+            "It is not an unmodified export of this cluster. If you trust its author, import it again after "
             '"lxc config set backups.trusted true", or with ?trusted=true in the request'
         )
 
 
 def _for_hooks(view: View, saved: Saved) -> list[str]:
-    """Its variables, if the default profile may have hooks. LXC runs some with them among the files of the host.
-    Rejected: a list of the harmful ones, such as BASH_ENV. Each program has its own."""
+    """Return a backup's `environment.*` keys if the default profile may define LXC hooks.
+
+    LXC runs some hooks on the host file system with these variables. A deny list of harmful variables such as BASH_ENV
+    would not work, because every program has its own.
+    """
     usual = view.named(PROFILES, "default")[1].config
     raw = usual.get("raw.lxc", "")
     if not (is_true(usual.get("nvidia.runtime")) or "lxc.hook." in raw or "lxc.include" in raw):
@@ -136,7 +155,7 @@ def _for_hooks(view: View, saved: Saved) -> list[str]:
 
 
 def _chosen(view: View, saved: Saved, bridges: Bridges) -> Iterator[str]:
-    """What profiles give, but for the one that every container has."""
+    """Yield the privileged settings that a backup gets from profiles other than `default`."""
     for _, profile in view.all(PROFILES):
         if profile.name in saved.profiles and profile.name != "default":
             yield from (f"{one} of profile {profile.name}" for one in granted(profile.config, profile.devices, bridges))

@@ -1,6 +1,4 @@
-"""What may be written about backups (spec/containers.md 12).
-
-Owns their names, phases and LXD's words; refuses to touch files."""
+"""Queries and transaction functions for container backup records. This module does not touch backup files."""
 
 import re
 from collections.abc import Iterator
@@ -13,7 +11,11 @@ from lxdnode.node.store.documents import Draft, View
 
 
 def check_name(name: str) -> None:
-    """Refuses names that cannot be the second part of `CT/BACKUP`. Invalid."""
+    """Check that a name is valid as the BACKUP part of `CONTAINER/BACKUP`.
+
+    Raises:
+        Invalid: The name is empty, is "." or "..", or contains a slash.
+    """
     if "/" in name:
         raise Invalid("Backup names may not contain slashes")
     if name in ("", ".", ".."):
@@ -21,13 +23,17 @@ def check_name(name: str) -> None:
 
 
 def all_of(view: View, container: str) -> list[tuple[str, Backup]]:
-    """(id, record) of the backups of a container (its id) that are ready, oldest first."""
+    """Return (ID, record) for each completed backup of the container with the given ID, oldest first."""
     found = [(id, one) for id, one in view.all(BACKUPS, container) if one.phase == "created"]
     return sorted(found, key=lambda pair: (pair[1].created_at, pair[1].name))
 
 
 def find(view: View, container: str, name: str) -> tuple[str, Backup]:
-    """(id, record) of a backup of a container (its id) by the second part of its name. NotFound."""
+    """Return (ID, record) of a container's backup, given the container ID and the backup's short name.
+
+    Raises:
+        NotFound: There is no such backup.
+    """
     for id, backup in all_of(view, container):
         if backup.name == name:
             return id, backup
@@ -35,7 +41,7 @@ def find(view: View, container: str, name: str) -> tuple[str, Backup]:
 
 
 def unfinished(view: View, member: int) -> Iterator[tuple[str, str]]:
-    """(container's id, id) of the backups on a member that are being made or deleted."""
+    """Yield (container ID, backup ID) for each backup on a member that is being created or deleted."""
     for container_id in sorted(view.state.groups(BACKUPS.name)):
         container = view.get(CONTAINERS, container_id)
         if container is not None and container.member == member:
@@ -43,44 +49,52 @@ def unfinished(view: View, member: int) -> Iterator[tuple[str, str]]:
 
 
 def next_name(view: View, container: str) -> str:
-    """`backupN` with the number after the highest in use."""
+    """Return the next default backup name, `backupN`, where N is one more than the highest number in use."""
     matches = (re.fullmatch(r"backup(\d+)", backup.name) for _, backup in view.all(BACKUPS, container))
     return f"backup{max((int(match[1]) + 1 for match in matches if match), default=0)}"
 
 
 def reserve(draft: Draft, container: str, id: str, backup: Backup) -> None:
-    """Writes a pending backup. NodeError when the name is taken."""
+    """Insert a backup record in the `pending` phase.
+
+    Raises:
+        NodeError: The name is already in use.
+    """
     _check_free(draft, container, backup.name)
     draft.put(BACKUPS, id, msgspec.structs.replace(backup, phase="pending"), container)
 
 
 def confirm(draft: Draft, container: str, id: str) -> None:
-    """Makes a pending backup one that is ready."""
+    """Mark a pending backup as created."""
     if draft.get(CONTAINERS, container) is None:  # An ephemeral container has stopped.
-        raise NodeError("Cannot finish the backup: the container was deleted meanwhile")
+        raise NodeError("Cannot finish the backup: the container was deleted during the backup")
     draft.put(BACKUPS, id, msgspec.structs.replace(_get(draft, container, id), phase="created"), container)
 
 
 def rename(draft: Draft, container: str, id: str, new: str) -> None:
-    """Gives a backup another name. NodeError when it is taken."""
+    """Rename a backup record.
+
+    Raises:
+        NodeError: The new name is already in use.
+    """
     backup = _get(draft, container, id)
     _check_free(draft, container, new)
     draft.put(BACKUPS, id, msgspec.structs.replace(backup, name=new), container)
 
 
 def condemn(draft: Draft, container: str, id: str) -> None:
-    """Marks a backup for deletion: its file goes next, whatever happens to the daemon."""
+    """Mark a backup as being deleted, so that its file is removed even if the daemon crashes."""
     draft.put(BACKUPS, id, msgspec.structs.replace(_get(draft, container, id), phase="deleting"), container)
 
 
 def forget(draft: Draft, container: str, id: str) -> None:
-    """Deletes the document of a backup whose file has gone; nothing when there is none."""
+    """Delete a backup's record, if it exists, after its file was removed."""
     if draft.get(BACKUPS, id, container) is not None:
         draft.delete(BACKUPS, id, container)
 
 
 def forget_all(draft: Draft, container: str) -> None:
-    """Deletes the documents of all backups of a container that goes."""
+    """Delete all backup records of a container that is being deleted."""
     for id in sorted(draft.documents(BACKUPS.name, container)):
         draft.delete(BACKUPS, id, container)
 

@@ -11,13 +11,13 @@ from lxdnode.node.store.documents import Draft, View
 
 
 def get_key(view: View) -> bytes | None:
-    """Return the key, or None if the cluster has never created a backup."""
+    """Return the backup signing key, or None if the cluster has never created a backup."""
     found = view.get(SETTINGS, BACKUP_SIGNING_KEY, SECRET_GROUP)
     return bytes.fromhex(found.value) if found else None
 
 
 def ensure_key(draft: Draft) -> bytes:
-    """Return the key, creating it in this transaction if necessary."""
+    """Return the backup signing key, creating it in this transaction if necessary."""
     key = get_key(draft)
     if key is None:
         key = secrets.token_bytes(32)

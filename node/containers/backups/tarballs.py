@@ -1,6 +1,7 @@
-"""Tarballs of backups that clients send: taken in, and made containers again (spec/containers.md 12).
+"""Import containers from uploaded backup tarballs (API extension `container_backup`).
 
-Owns what of the old container is kept; refuses to replace a container that exists, which LXD 3.3 did by mistake."""
+An import never replaces an existing container, which LXD 3.3 did by mistake.
+"""
 
 import re
 import uuid
@@ -42,24 +43,28 @@ _ADDRESS = re.compile(r"volatile\..+\.hwaddr")
 
 @dataclass(frozen=True)
 class Tarball:
-    """A tarball on this member, with its index; `discard` removes it."""
+    """An uploaded backup tarball on this member, with its parsed index. Call `discard` to remove it."""
 
     path: Path
     index: Index
 
     def discard(self) -> None:
-        """Removes the file, and its plain form."""
+        """Remove the tarball and its decompressed copy."""
         self.path.unlink(missing_ok=True)
         self.plain.unlink(missing_ok=True)
 
     @property
     def plain(self) -> Path:
-        """Where its plain form is while it is unpacked."""
+        """Path of the decompressed copy that exists while the tarball is being unpacked."""
         return self.path.with_name(f"{self.path.name}.plain")
 
 
 async def receive(directory: Path, chunks: AsyncIterator[bytes]) -> Tarball:
-    """Takes a tarball in, into `directory` (made on demand). Invalid when it is none of a container."""
+    """Store an uploaded backup in `directory`, which is created if necessary, and parse its index.
+
+    Raises:
+        Invalid: The upload is not a container backup.
+    """
     await trio.Path(directory).mkdir(mode=0o700, exist_ok=True)
     path = directory / f".import-{uuid.uuid4()}"
     try:
@@ -87,13 +92,18 @@ async def _write(path: Path, chunks: AsyncIterator[bytes]) -> None:
                     block.clear()
             await file.write(block)
     except OSError as error:
-        raise NodeError(f"the backup cannot be kept in {path.parent}: {error.strerror}") from error
+        raise NodeError(f"Failed to store the uploaded backup in {path.parent}: {error.strerror}") from error
 
 
 @dataclass(frozen=True)
 class Wish:
-    """What a client wants of an import: another name, another pool, "" for those of the backup. `trusted`: it may have
-    rights on this host."""
+    """Options of a backup import.
+
+    Attributes:
+        name: Name of the new container, or "" to use the name in the backup.
+        pool: Target storage pool, or "" to use the pool in the backup.
+        trusted: Allow configuration that grants privileges on this host.
+    """
 
     name: str = ""
     pool: str = ""
@@ -101,7 +111,11 @@ class Wish:
 
 
 async def restore(node: Node, containers: Lifecycle, tarball: Tarball, operation: str, author: str, wish: Wish) -> None:
-    """Makes the container of a tarball again, with its snapshots, stopped. NodeError with LXD's words."""
+    """Create a stopped container and its snapshots from a backup tarball, then remove the tarball.
+
+    Raises:
+        NodeError: The import failed. Messages match LXD's.
+    """
     try:
         view, index = node.store.view(), tarball.index
         inner = await _read_streams(tarball) if index.optimized else ()
@@ -134,18 +148,26 @@ async def _check_privileges(view: View, index: Index, saved: list[Saved], plain:
 
 
 async def _read_streams(tarball: Tarball) -> tuple[Subvolume, ...]:
-    """The subvolumes that lie in its volumes. NodeError for streams that are not read here."""
+    """Return the nested subvolumes of an optimized backup.
+
+    Raises:
+        NodeError: The backup was made by a storage driver whose send streams are not supported.
+    """
     if tarball.index.backend not in (BACKEND, Zfs.name):
         raise NodeError(
-            f'The backup of {tarball.index.name} has streams of the storage driver "{tarball.index.backend}", which '
-            "are not read here: export the container again without --optimized-storage"
+            f'The backup of {tarball.index.name} is optimized for storage driver "{tarball.index.backend}", '
+            "which is not supported for import. Export the container again without --optimized-storage"
         )
     text = await archive.read(tarball.path, archive.HEADER) or b""
     return await trio.to_thread.run_sync(backup_format.read_subvolumes, text)
 
 
 async def _read(tarball: Tarball) -> tuple[Saved, list[Saved]]:
-    """The container and the snapshots that the tarball has. Invalid."""
+    """Return the container and snapshot entries of a backup tarball.
+
+    Raises:
+        Invalid: The backup metadata is missing or invalid.
+    """
     description = tarball.index.config
     if description is None:
         text = await archive.read(tarball.path, archive.DESCRIPTION)
@@ -154,26 +176,31 @@ async def _read(tarball: Tarball) -> tuple[Saved, list[Saved]]:
         description = await trio.to_thread.run_sync(backup_format.read_description, text)
     saved = description.container or description.instance
     if saved is None:
-        raise Invalid("Backup is not of a container")
+        raise Invalid("Backup does not contain a container")
     return saved, _wanted_snapshots(tarball.index, description)
 
 
 def _wanted_snapshots(index: Index, description: Description) -> list[Saved]:
-    """The index says which snapshots are in the tarball: one of the container alone has none."""
+    """Return the snapshots that the backup's index lists. A container-only backup lists none."""
     if len(index.snapshots) > MOST_SNAPSHOTS:
         raise Invalid(f"Backup has {len(index.snapshots)} snapshots, at most {MOST_SNAPSHOTS} are imported")
-    if len(set(index.snapshots)) < len(index.snapshots):  # Or a large one would be looked at thousands of times.
-        raise Invalid("Backup names one of its snapshots twice")
+    # Otherwise a large snapshot could be processed thousands of times.
+    if len(set(index.snapshots)) < len(index.snapshots):
+        raise Invalid("Backup index lists the same snapshot twice")
     known = {one.name.rpartition("/")[2]: one for one in description.snapshots}
     for name in index.snapshots:
         check_name(name)
         if name not in known:
-            raise Invalid(f"Backup says nothing of its snapshot {name}")
+            raise Invalid(f"Backup has no metadata for snapshot {name}")
     return [known[name] for name in index.snapshots]
 
 
 def _pool(view: View, wanted: str) -> str:
-    """The pool of the backup, or that of the default profile's root disk. NotFound when there is neither."""
+    """Return the pool named in the backup if it exists, otherwise the pool of the default profile's root disk.
+
+    Raises:
+        NotFound: Neither exists.
+    """
     try:
         return view.named(POOLS, wanted)[1].name
     except NotFound:
@@ -185,7 +212,11 @@ def _pool(view: View, wanted: str) -> str:
 
 
 def wanted(name: str, saved: Saved, pool: str) -> rules.Wanted:
-    """The container as it was, but for what was true of its host alone; on `pool`, "" for its own."""
+    """Build a container creation request from a backup entry, dropping the recorded power state.
+
+    Args:
+        pool: Pool for the root disk, or "" to keep the original one.
+    """
     return rules.Wanted(
         name=name,
         architecture=saved.architecture,
@@ -201,13 +232,17 @@ def wanted(name: str, saved: Saved, pool: str) -> rules.Wanted:
 
 
 def _as_another(container: rules.Wanted, name: str) -> rules.Wanted:
-    """Under a name of its own, with fresh MAC addresses: the one of the backup may still be there."""
+    """Return the request with a new name and no volatile MAC addresses, since the original may still exist."""
     config = {key: value for key, value in container.config.items() if not _ADDRESS.fullmatch(key)}
     return replace(container, name=name, config=config)
 
 
 def _moved(view: View, container: rules.Wanted, pool: str) -> Devices:
-    """The devices with a root disk on another pool, also where it came from a profile. NodeError without any."""
+    """Return a container's devices with the root disk on `pool`, overriding a root disk from a profile.
+
+    Raises:
+        NodeError: The container has no root disk.
+    """
     profiles = [profile for _, profile in find_requested(view, list(container.profiles or ()))]
     try:
         name, root = root_disk(overlay(profiles, {}, container.devices)[1])
@@ -223,7 +258,10 @@ def _on_pool(devices: Devices, pool: str) -> Devices:
 
 
 def snapshot(view: View, saved: Saved) -> Snapshot:
-    """The record of a snapshot; a profile that is not here counts no more, nor an architecture."""
+    """Build a snapshot record from a backup entry.
+
+    Profiles that do not exist here are dropped, and an unsupported architecture is replaced by the host's.
+    """
     ids, known = (view.find(KIND, name) for name in saved.profiles), host_architectures()
     return Snapshot(
         name=saved.name.rpartition("/")[2],

@@ -1,1 +1,1 @@
-"""Containers as devices of MAAS, which gives them addresses (spec/config-keys.md 6, `maas.subnet.*`)."""
+"""Register containers as MAAS devices so that MAAS allocates their addresses (`maas.subnet.*` NIC keys)."""

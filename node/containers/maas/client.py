@@ -1,6 +1,4 @@
-"""MAAS' REST API 2.0: one request at a time, signed as OAuth 1.0 wants it.
-
-Owns signatures and what a refusal says; refuses to know devices (`devices.py` does)."""
+"""Minimal client for the MAAS REST API 2.0, with OAuth 1.0 request signing."""
 
 import time
 import uuid
@@ -18,22 +16,26 @@ T = TypeVar("T")
 _PATIENCE = 10.0
 _LIMIT = 64 * 2**20
 _WORDS = 300
-"""Characters of a refusal that are passed on."""
+"""Maximum number of characters of a MAAS error response to include in an error message."""
 
 
 class Client:
-    """The API below `url`, for the owner of `key` (CONSUMER:TOKEN:SECRET)."""
+    """Client for the MAAS API at `url`, authenticated with an API key of the form CONSUMER:TOKEN:SECRET."""
 
     def __init__(self, url: str, key: str, way: web.Way) -> None:
         self._url = f"{url.rstrip('/')}/api/2.0/"
         self._key = key
         self._way = way
         self.has_written = False
-        """Whether a request was sent that may have changed something."""
+        """Whether a request that may have modified MAAS was sent."""
 
     async def ask(self, kind: type[T], method: str, path: str, *, op: str = "", **fields: Any) -> T:
-        """The answer as `kind`; a field may be a list. Unavailable when there is none in time, NodeError with MAAS'
-        own words for a refusal."""
+        """Send a request to MAAS and decode the response as `kind`. Field values may be lists.
+
+        Raises:
+            Unavailable: MAAS is unreachable or did not respond in time.
+            NodeError: MAAS returned an error or an invalid response.
+        """
         query = fields if method == "GET" else {}
         asked = urlencode(({"op": op} if op else {}) | query, doseq=True)
         url = f"{self._url}{path}" + (f"?{asked}" if asked else "")
@@ -42,14 +44,14 @@ class Client:
         answer = await self._send(url, method, headers, body)
         if answer.status >= 400:
             words = answer.body.decode(errors="replace")[:_WORDS]
-            raise NodeError(f"MAAS refuses {method} {path}: {answer.status} {words}")
+            raise NodeError(f"MAAS rejected {method} {path}: {answer.status} {words}")
         try:
             return answer.decode(kind)
         except NodeError as error:
-            raise NodeError(f"MAAS does not answer {method} {path}: {error}") from None
+            raise NodeError(f"Invalid response from MAAS to {method} {path}: {error}") from None
 
     async def _send(self, url: str, method: str, headers: Mapping[str, str], body: bytes) -> Answer:
-        why = f"no answer in {_PATIENCE:g} s"
+        why = f"no response within {_PATIENCE:g} s"
         with trio.move_on_after(_PATIENCE):
             try:
                 self.has_written |= method != "GET"
@@ -60,7 +62,7 @@ class Client:
 
 
 def sign(key: str) -> str:
-    """The Authorization header of one request. PLAINTEXT is the only method of signing that MAAS takes."""
+    """Return the OAuth Authorization header for one request. MAAS accepts only the PLAINTEXT signature method."""
     consumer, token, secret = key.split(":")
     values = {
         "oauth_version": "1.0",

@@ -1,6 +1,7 @@
-"""One device of MAAS, brought to what its container is.
+"""Synchronize one MAAS device with its container.
 
-Owns the steps, which look at what is there and so may be repeated after any break; refuses to know documents."""
+Each step inspects the current state in MAAS first, so an interrupted run can safely be repeated.
+"""
 
 import ipaddress
 from collections.abc import Collection, Mapping
@@ -13,7 +14,11 @@ from lxdnode.node.errors import NodeError
 
 
 class Interface(msgspec.Struct, frozen=True):
-    """A nic that MAAS is to know. `subnets`: the address that it is to have in each, "" for one that MAAS chooses."""
+    """A container NIC to register in MAAS.
+
+    Attributes:
+        subnets: IP address for each subnet name, or "" to let MAAS choose one.
+    """
 
     name: str
     address: str
@@ -21,16 +26,18 @@ class Interface(msgspec.Struct, frozen=True):
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """The device of a container, with its name in small letters as DNS has it; one without interfaces is not to be
-    there."""
+    """Desired MAAS device for a container. The name is lowercase, as in DNS. No interfaces means no device."""
 
     name: str = ""
     interfaces: tuple[Interface, ...] = ()
 
 
 class Known(msgspec.Struct, frozen=True):
-    """By what MAAS may know a container: one of these names, and one of these hardware addresses. Others may have
-    either: a copy has the address, and a server that MAAS has given to somebody else the name."""
+    """Names and MAC addresses that identify a container's MAAS device.
+
+    A device must match one of each. A copy may have the same MAC address, and a machine that MAAS allocated to another
+    user may have the same name.
+    """
 
     names: frozenset[str]
     addresses: frozenset[str]
@@ -81,7 +88,12 @@ class _Device(msgspec.Struct):
 
 
 async def bring(maas: Client, machine: str, wanted: Wanted, known: Known) -> None:
-    """Makes, changes or removes the device of a container on `machine`. NodeError, Unavailable."""
+    """Create, update or delete the MAAS device of a container on `machine`.
+
+    Raises:
+        NodeError: MAAS rejected a request, or does not have the machine or a subnet.
+        Unavailable: MAAS is unreachable.
+    """
     device = await _find(maas, known)
     if not wanted.interfaces:
         if device is not None:
@@ -104,12 +116,15 @@ async def bring(maas: Client, machine: str, wanted: Wanted, known: Known) -> Non
 
 
 async def check_free(maas: Client, known: Known) -> None:
-    """NodeError when MAAS has the device of a container that is only about to be made: it is somebody else's, such as
-    that of the container of which a backup was made."""
+    """Raise NodeError if MAAS already has a device that matches a container about to be created.
+
+    That device belongs to another container, such as the one that a backup was exported from.
+    """
     if device := await _find(maas, known):
         raise NodeError(
-            f"MAAS has a device {device.hostname} with the same hardware address already. If its container is gone, "
-            "delete the device there; else give the new one another name or address"
+            f"MAAS already has a device {device.hostname} with the same hardware address. If its container no "
+            "longer exists, delete the device in MAAS. Otherwise give the new container another name or "
+            "address"
         )
 
 
@@ -125,14 +140,16 @@ async def _subnets(maas: Client, wanted: Wanted) -> Mapping[str, _Subnet]:
     for interface in wanted.interfaces:
         for name in interface.subnets:
             if name not in subnets:
-                raise NodeError(f"MAAS has no subnet '{name}', which {interface.name} of {wanted.name} is to be in")
+                raise NodeError(
+                    f"MAAS has no subnet '{name}', which interface {interface.name} of container {wanted.name} requires"
+                )
     return subnets
 
 
 async def _machine(maas: Client, name: str) -> _Machine:
     found = await maas.ask(list[_Machine], "GET", "machines/", hostname=name)
     if not found:
-        raise NodeError(f"MAAS knows no machine '{name}': set maas.machine to the name that it has for this member")
+        raise NodeError(f"MAAS has no machine '{name}'. Set maas.machine to this member's name in MAAS")
     return found[0]
 
 
@@ -156,11 +173,11 @@ async def _bring_interface(
 
 
 async def _unlink(maas: Client, path: str, found: _Nic, wanted: Interface) -> set[str]:
-    """Takes an interface out of the subnets where it is not as wanted; returns those that are left."""
+    """Remove an interface's subnet links that differ from the desired ones, and return the remaining subnet names."""
     kept = set()
     for link in found.links:
         if link.subnet is None:
-            continue  # It is up, and no more.
+            continue  # A link-up entry without a subnet.
         if link.mode == "static" and _fits(wanted.subnets.get(link.subnet.name), link.ip_address):
             kept.add(link.subnet.name)
         else:
@@ -169,7 +186,7 @@ async def _unlink(maas: Client, path: str, found: _Nic, wanted: Interface) -> se
 
 
 def _fits(wanted: str | None, found: str | None) -> bool:
-    """Whether a link has the address that it is to have; None: it is not to be there."""
+    """Return whether a link has the desired IP address. "" matches any address, and None matches no address."""
     try:
         return wanted == "" or ipaddress.ip_address(wanted or "") == ipaddress.ip_address(found or "")
     except ValueError:

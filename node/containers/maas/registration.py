@@ -1,6 +1,8 @@
-"""The containers of this member in MAAS: told at once of what somebody does with one, and of all else in time.
+"""Keep MAAS up to date with this member's containers.
 
-Owns when MAAS is told, and that it is told again until it knows; refuses its API (`devices.py` knows that)."""
+Changes that a client requests are registered synchronously. All others are registered in the background and retried
+until they succeed.
+"""
 
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -21,19 +23,22 @@ from lxdnode.node.wire.web import Way
 logger = structlog.get_logger(__name__)
 _KEYS = {"maas.subnet.ipv4": "ipv4.address", "maas.subnet.ipv6": "ipv6.address"}
 _PAUSE, _LONGEST = 10.0, 600.0
-"""Seconds between two tries to tell MAAS what it should know already: first, and in the end."""
+"""Initial and maximum delay between background retries, in seconds."""
 _AT_ONCE = 4
-"""Containers that MAAS is told of at a time when nobody waits: a start of the daemon may bring hundreds."""
+"""Maximum number of concurrent background updates. A daemon start can queue hundreds."""
 LookAfter = Callable[..., None]
 
 
 def _concerns(devices: Mapping[str, Mapping[str, str]]) -> bool:
-    """Whether any of these devices is a nic that MAAS is to know."""
+    """Return whether any of the devices is a NIC with a `maas.subnet.*` key."""
     return any(device.get("type") == "nic" and _KEYS.keys() & device.keys() for device in devices.values())
 
 
 def wanted(found: Expanded | None) -> Wanted:
-    """The device that a container is to have. A nic that it has by a profile has no address before its next start."""
+    """Return the desired MAAS device for a container.
+
+    A NIC that comes from a profile has no MAC address, and is skipped, until the container's next start.
+    """
     interfaces = []
     for name, device in sorted(found.devices.items()) if found else ():
         nic = volatile.of_device(found.status.volatile, name) | device if found else {}
@@ -44,7 +49,7 @@ def wanted(found: Expanded | None) -> Wanted:
 
 
 def known(*found: Expanded | None) -> Known:
-    """By what MAAS may know a container that is, or was, one of these."""
+    """Return the names and MAC addresses under which MAAS may know any of the given versions of a container."""
     there = [one for one in found if one]
     keys = [(key, value) for one in there for key, value in one.status.volatile.items()]
     own = [device.get("hwaddr", "") for one in there for device in one.devices.values()]
@@ -53,8 +58,11 @@ def known(*found: Expanded | None) -> Known:
 
 
 class Registration:
-    """Does nothing while `maas.api.url` and `maas.api.key` are not both set. `look_after` lets work go on that nobody
-    waits for."""
+    """Registers containers in MAAS. Inactive unless both `maas.api.url` and `maas.api.key` are set.
+
+    Args:
+        look_after: Starts a background task.
+    """
 
     def __init__(self, node: Node, look_after: LookAfter) -> None:
         self._node = node
@@ -64,8 +72,13 @@ class Registration:
 
     @asynccontextmanager
     async def changing(self, old: Expanded | None, new: Expanded | None) -> AsyncIterator[None]:
-        """MAAS knows a container as `new` during the block and after it, and as `old` again when that fails. None: not
-        at all. NodeError when it cannot."""
+        """Update a container's MAAS device from `old` to `new`, and revert the update if the block fails.
+
+        None means that the container does not exist.
+
+        Raises:
+            NodeError: MAAS could not be updated.
+        """
         found = new or old
         is_concerned = any(one and _concerns(one.devices) for one in (old, new))
         maas = self._client() if is_concerned else None
@@ -89,11 +102,11 @@ class Registration:
         try:
             await self._bring(maas, id, before, by)
         except NodeError as error:
-            logger.warning("MAAS has half of a change, and is told later", container=id, error=str(error))
+            logger.warning("failed to revert a partial MAAS update, will retry", container=id, error=str(error))
             self._follow(id, by, _PAUSE)
 
     def follow(self, *found: Expanded) -> None:
-        """Has MAAS know soon what has become of a container, which is or was one of `found`. Nobody waits for it."""
+        """Schedule a background MAAS update for a container, given its current or previous versions."""
         if any(_concerns(one.devices) for one in found) and self._client() is not None:
             self._follow(found[0].id, known(*found), 0)
 
@@ -111,9 +124,7 @@ class Registration:
                 await self._renew(id, by)
             except NodeError as error:
                 pause = min(max(_PAUSE, 2 * pause), _LONGEST)
-                logger.warning(
-                    "MAAS does not know a container as it is", container=id, error=str(error), retry_in=pause
-                )
+                logger.warning("failed to update container in MAAS", container=id, error=str(error), retry_in=pause)
             else:
                 pause = 0
                 if self._due[id] is by:
@@ -129,7 +140,7 @@ class Registration:
             if container is None or container.phase in ("pending", "deleting"):
                 if not any(view.find(KIND, name) not in (None, id) for name in by.names):
                     await bring(maas, self._machine, Wanted(), by)
-            elif container.member == self._node.member:  # Else that one has told MAAS.
+            elif container.member == self._node.member:  # Otherwise its member has updated MAAS.
                 found = expand(view, id)
                 await bring(maas, self._machine, wanted(found), by | known(found))
 
@@ -150,9 +161,9 @@ class Registration:
 
 
 def _check(new: Expanded | None) -> None:
-    """NodeError for a nic that MAAS could not know: it goes by hardware addresses."""
+    """Raise NodeError if a NIC with a MAAS subnet has no MAC address, which MAAS needs to identify it."""
     if new is None:
         return
     for name, device in new.devices.items():
         if _concerns({name: device}) and not (volatile.of_device(new.status.volatile, name) | device).get("hwaddr"):
-            raise NodeError(f"Nic '{name}' has no address by which MAAS could know it: set its hwaddr")
+            raise NodeError(f"Cannot register NIC '{name}' in MAAS: it has no MAC address. Set its hwaddr")

@@ -1,1 +1,1 @@
-"""Containers that go to other servers and come from them."""
+"""Migration of containers to and from other LXD servers."""

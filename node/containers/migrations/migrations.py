@@ -1,6 +1,7 @@
-"""Containers that go to another server and come from one (spec/migration.md 2 and 4).
+"""Send containers to other servers and receive them, using LXD's migration protocol.
 
-Owns what of a container the messages say, both ways; refuses to know how the two servers talk (`node/migration`)."""
+This module converts between containers and migration messages. The wire protocol is implemented in `node.migration`.
+"""
 
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
@@ -49,7 +50,7 @@ from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import View
 
 _POWER = "volatile.last_state.power"
-_STOPPED = "The container was stopped by force while its files were sent"
+_STOPPED = "The container was force-stopped while its files were being transferred"
 _NO_POOLS = "This LXD instance does not have any storage pools configured."
 _NO_POOL = "Can't find a storage pool for the container to use"
 _NO_CRIU = (
@@ -59,13 +60,13 @@ _NO_CRIU = (
 
 
 def require_criu(side: Literal["source", "destination"]) -> None:
-    """NodeError with LXD's words where this server, which is one side of a live migration, has no CRIU."""
+    """Raise NodeError if CRIU is not installed on this server, which is the given side of a live migration."""
     if not checkpoint.is_installed():
         raise NodeError(_NO_CRIU.format(side))
 
 
 class Migrations:
-    """Containers of this member on their way to other servers. Methods raise NodeError with LXD's words."""
+    """Migrates containers between this member and other servers. Methods raise NodeError with LXD's messages."""
 
     def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
         self._node = node
@@ -73,7 +74,7 @@ class Migrations:
         self._containers = containers
 
     def is_live(self, id: str, wanted: bool) -> bool:
-        """Whether a container goes with its processes, if that is `wanted`: one that is stopped has none."""
+        """Return whether a migration will be live: it was requested, and the container is running."""
         if not wanted or self._containers.runner.live(id) is None:
             return False
         require_criu("source")
@@ -90,9 +91,13 @@ class Migrations:
         with_processes: bool,
         stored: bool,
     ) -> None:
-        """Makes a container of what comes over `sockets`, and starts it when it ran where it was and is moved.
-        `reserved` is called once its name is taken. `with_processes`: those that run, if any do; `stored`: with those
-        that its snapshots keep."""
+        """Create a container from an incoming migration, and start it if it was moved while running.
+
+        Args:
+            reserved: Called once the container's name is reserved.
+            with_processes: Accept a live migration if the source container is running.
+            stored: Accept the checkpoints of stateful snapshots.
+        """
         id = str(uuid.uuid4())
         sink = ContainerSink(self._node, self._storage, id, sockets, report, reserved, with_processes, stored)
         with self._containers.transfers.coming(id):
@@ -105,8 +110,10 @@ class Migrations:
             await self._containers.start(id)
 
     async def _go_on(self, id: str, sink: ContainerSink, author: str) -> None:
-        """Lets the processes go on here, which end at the source then. If they cannot, they go on there, and nothing is
-        left here."""
+        """Restore and resume a live-migrated container, after which the source stops its copy.
+
+        On failure, the local container is deleted and the source keeps running.
+        """
         try:
             async with self._containers.exclusive(id, "start"):
                 await self._containers.runner.start(id, stateful=True, held=True)
@@ -120,8 +127,11 @@ class Migrations:
     async def send(
         self, id: str, snapshot: str, container_only: bool, sockets: Named, report: Report, with_processes: bool = False
     ) -> None:
-        """Sends a container, or a snapshot of it, to who is at the other end of `sockets`; one that runs stands still
-        for the end of it, and goes on: there `with_processes`, else here."""
+        """Send a container or one of its snapshots to the migration sink connected to `sockets`.
+
+        A running container is frozen for the final pass. It then resumes on the target if `with_processes` is set, and
+        here otherwise.
+        """
         await self._node.until_ready()
         await connected(sockets, LIVE_NAMES if with_processes else NAMES)
         async with self._node.locks.hold(id, "migrate"):
@@ -129,7 +139,7 @@ class Migrations:
                 check_owners(self._node.notes, id)
             view = self._node.store.view()
             leaving, header = None, self._header(view, id, snapshot, container_only)
-            if with_processes and header.criu is not None:  # It may have stopped meanwhile.
+            if with_processes and header.criu is not None:  # It may have stopped in the meantime.
                 leaving, header = partial(self._departing, view, id), replace(header, criu=LIVE)
             with self._containers.transfers.leaving(id) as scope:
                 async with self._items(view, id, snapshot, container_only) as items:
@@ -141,10 +151,10 @@ class Migrations:
 
     @asynccontextmanager
     async def _departing(self, view: View, id: str) -> AsyncIterator[Path]:
-        """While a container that runs goes with its processes (`departing`)."""
+        """Checkpoint a running container for a live migration, and yield the directory that holds the checkpoint."""
         found, live = expand(view, id), self._containers.runner.live(id)
         if live is None:
-            raise NodeError("The container has stopped meanwhile")
+            raise NodeError("The container stopped during the migration")
         folder = self._containers.runner.paths(found.name).devices / "leaving"
         async with departing(self._containers, found, live, folder / FINAL):
             yield folder
@@ -162,7 +172,7 @@ class Migrations:
         )
 
     def _native(self, view: View, id: str, container_only: bool) -> Native | None:
-        """How a container goes to a server that has a pool on btrfs as well; None if this one has none."""
+        """Return the parameters for a btrfs-optimized transfer, or None if the container's pool does not support one."""
         container = expand(view, id).container
         if not self._storage.streams.are_native(container.pool):
             return None
@@ -199,7 +209,11 @@ async def _bounded(still: Still) -> AsyncIterator[None]:
 
 
 def placed(view: View, wanted: rules.Wanted) -> rules.Wanted:
-    """A container that comes from another server with a root disk on a pool that is here. Invalid with LXD's words."""
+    """Return an incoming container's specification with its root disk on a pool that exists here.
+
+    Raises:
+        Invalid: No suitable storage pool was found.
+    """
     profiles = [one for _, one in find_requested(view, wanted.profiles or list(rules.DEFAULT_PROFILES))]
     own = next((name for name, device in wanted.devices.items() if is_root(device)), "")
     pools = sorted(pool.name for _, pool in view.all(POOLS))

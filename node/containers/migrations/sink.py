@@ -1,6 +1,4 @@
-"""The sink of a container that another server sends (spec/migration.md 4 to 6).
-
-Owns what is made of the messages and volumes that come; refuses to know why it comes."""
+"""Migration sink that turns the messages and volumes sent by another server into a container."""
 
 from collections.abc import Callable
 from functools import partial
@@ -28,18 +26,23 @@ from lxdnode.node.storage.strangers import Look, admit
 from lxdnode.node.store.documents import View
 
 FINAL = "final"
-"""Where the state of processes lies in the directory that is sent, as with LXD."""
+"""Subdirectory of the transferred checkpoint directory that holds the final CRIU dump, as in LXD."""
 _LATEST = 253402300799
-"""The last second of the year 9999."""
+"""Unix timestamp of the last second of the year 9999."""
 _OTHER_IDS = (
-    "The processes of {} cannot come: their user ids on the other server ({}) would be others here ({}). "
-    "Copy the container with --stateless"
+    "Cannot migrate the processes of {}: the ID map on the source server ({}) differs from the one here "
+    "({}). Copy the container with --stateless"
 )
 
 
 class ContainerSink:
-    """Takes in what a container is made of. `reserved` is called once its name is taken. `live`: the processes that run
-    may come along; `stored`: so may those that its snapshots keep."""
+    """Receives a container's volumes and metadata from a migration source.
+
+    Args:
+        reserved: Called once the container's name is reserved.
+        live: Accept a live migration.
+        stored: Accept the checkpoints of stateful snapshots.
+    """
 
     def __init__(
         self,
@@ -61,17 +64,17 @@ class ContainerSink:
 
     @property
     def is_live(self) -> bool:
-        """Whether it comes with its processes."""
+        """Whether the incoming migration is live."""
         return self._sink.header.criu == LIVE
 
     @property
     def volatile(self) -> dict[str, str]:
-        """The keys that a container which has come gets: the id map of its files, and the templates that are due."""
+        """Volatile keys for the received container: the ID map of its files and the pending template trigger."""
         ids = idmap.encode(self._sink.header.idmap)
         return {"volatile.last_state.idmap": ids, "volatile.apply_template": "copy"}
 
     async def meet(self, pool: str) -> tuple[Snapshot, ...]:
-        """Waits for the source, and says which snapshots it sends into a pool, oldest first."""
+        """Exchange migration headers with the source, and return the snapshots that it will send, oldest first."""
         self._reserved()
         header = await self._sink.hear()
         await self._sink.answer(native=self._storage.streams.are_native(pool))
@@ -81,7 +84,7 @@ class ContainerSink:
         return tuple(_record(view, one, self._stored) for one in header.snapshots)
 
     async def fill(self, pool: str, name: str, size: str) -> None:
-        """Makes the volumes of what comes: the snapshots, then the container."""
+        """Receive the snapshot volumes, then the container's root volume."""
         try:
             await self._fill(pool, name, size)
         except (DriverError, NodeError) as error:
@@ -103,7 +106,7 @@ class ContainerSink:
             coming.mkdir(mode=0o700, parents=True)
             await sink.fill(coming, f"{name} (processes)", PROCESSES)
             await self._look_at("the container", coming / FINAL)
-        if sink.header.criu is not None:  # It ran meanwhile: what it changed since.
+        if sink.header.criu is not None:  # The source was running: receive the final delta.
             await admit(path, partial(sink.fill, name=name))
         if self.is_live:
             (path / STATE).mkdir(mode=0o700)
@@ -111,28 +114,36 @@ class ContainerSink:
             await tree.remove(coming)
 
     def _look(self, sent: messages.Snapshot) -> Look | None:
-        """What looks at the processes that a snapshot keeps; None when they stay behind."""
+        """Return the validator for a snapshot's checkpoint, or None if the checkpoint is not transferred."""
         return partial(self._look_at, f"snapshot {sent.name}") if self._stored and sent.stateful else None
 
     async def _look_at(self, what: str, state: Path) -> None:
-        """NodeError or DriverError when processes could not go on here as what they were there. Whoever lets them go on
-        looks at all of it again (`checkpoint.restore`)."""
+        """Validate a received CRIU checkpoint. It is validated again when it is restored.
+
+        Raises:
+            NodeError: The checkpoint's ID map differs from the container's on this server.
+            DriverError: The checkpoint is invalid or cannot be restored here.
+        """
         await trio.to_thread.run_sync(self._check, what, state)
 
     def _check(self, what: str, state: Path) -> None:
-        checkpoint.require_plain(state)  # A pipe among the files would hold up whoever opens it.
+        checkpoint.require_plain(state)  # Opening a FIFO among the files would block.
         if differ := checkpoint.other_ids(state, expand(self._node.store.view(), self._id).idmap):
             raise NodeError(_OTHER_IDS.format(what, *differ))
         outside.alike(state)
         state.chmod(0o700)
 
     async def accept(self) -> None:
-        """Tells the source that the container is here."""
+        """Report to the source that the migration succeeded."""
         await self._sink.end()
 
 
 def _record(view: View, sent: messages.Snapshot, stored: bool) -> Snapshot:
-    """The record of a snapshot; a profile that is not here counts no more. `stored`: its processes come along."""
+    """Build a snapshot record from a migration message, dropping profiles that do not exist here.
+
+    Args:
+        stored: The snapshot's checkpoint is transferred.
+    """
     ids = (view.find(PROFILE, name) for name in sent.profiles)
     return Snapshot(
         name=sent.name,
@@ -149,5 +160,5 @@ def _record(view: View, sent: messages.Snapshot, stored: bool) -> Snapshot:
 
 
 def _time(sent: int) -> float:
-    """A time that can be shown; LXD's "never" is the year 1."""
+    """Clamp a received timestamp to the displayable range. LXD sends the year 1 for "never"."""
     return float(min(max(sent, 0), _LATEST))

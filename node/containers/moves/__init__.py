@@ -1,1 +1,1 @@
-"""Containers on their way to another member, or to another pool."""
+"""Moves of containers to another cluster member or storage pool."""

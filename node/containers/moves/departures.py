@@ -1,6 +1,7 @@
-"""A container that runs and leaves with its processes, to another member or another server.
+"""Source-side cutover of a live migration to another cluster member or server.
 
-Owns that it runs in one place: here until the other end has it, and there from then on; refuses to know who that is."""
+The container runs in only one place at a time: here until the target has taken it over, and there afterwards.
+"""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
@@ -28,18 +29,24 @@ def checkpoint_failure(name: str, cause: DriverError) -> DriverError:
 
 
 def check_running(live: Live) -> None:
-    """NodeError for a container that is frozen."""
+    """Raise NodeError if a container is frozen."""
     if live.is_frozen:
-        raise NodeError("Container is frozen. Let it go on first, or stop it")
+        raise NodeError("Container is frozen. Unfreeze or stop it first")
 
 
 @asynccontextmanager
 async def departing(
     containers: Lifecycle, found: Expanded, live: Live, folder: Path | None = None, before: Sequence[Pages] = ()
 ) -> AsyncIterator[None]:
-    """While a container that runs moves away: its processes stand still, and their state is beside its files, or in
-    `folder`. They end after the block, unreported, and go on when it fails or when their state cannot be written.
-    `before`: what was written of their memory while they ran."""
+    """Checkpoint a running container and keep it frozen while the block transfers it.
+
+    If the block succeeds, the processes are killed without updating the database. If the block or the checkpoint fails,
+    they resume.
+
+    Args:
+        folder: Directory for the checkpoint. Defaults to the container's volume.
+        before: Memory pre-dumps taken while the container was running.
+    """
     check_running(live)
     runner, is_written, has_left = containers.runner, False, False
     live.busy = True
@@ -57,11 +64,11 @@ async def departing(
             raise checkpoint_failure(found.name, error) from None
         if not has_left:
             raise
-        logger.warning("processes that have moved are ended by force", container=found.name, error=str(error))
+        logger.warning("killing the source processes of a migrated container", container=found.name, error=str(error))
         await live.running.kill()
     finally:
         live.busy = has_left
-        if folder and not has_left:  # Also when the transfer was cancelled, which `still` leaves to others.
+        if folder and not has_left:  # Also on cancellation, which `still` does not handle.
             with trio.CancelScope(shield=True):
                 await live.running.freeze(False)
     await live.ended.wait()

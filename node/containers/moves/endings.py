@@ -1,7 +1,8 @@
-"""How the move of a container to another member or pool has ended: its document tells.
+"""Finalize or roll back a container move, according to the outcome recorded in the database.
 
-Owns what a break in between leaves: data are removed only by who knows, from the document, that the container is not
-its own, or not there."""
+A member deletes its copy of the data only when the container's record shows that the container is on another member or
+pool. This makes an interrupted move safe.
+"""
 
 from collections.abc import Callable
 from typing import TypeVar
@@ -22,11 +23,14 @@ from lxdnode.node.store.documents import Draft
 
 T = TypeVar("T")
 _RETRY = 2.0
-"""Seconds between two looks at how a move has ended, while there is no quorum."""
+"""Seconds between attempts to determine the outcome of a move while there is no quorum."""
 
 
 class Endings:
-    """Containers are given by id. Methods raise NodeError, or DriverError with the host's words."""
+    """Base class that finalizes or rolls back container moves.
+
+    Methods take container IDs, and raise NodeError, or DriverError if a host operation fails.
+    """
 
     def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
         self._node = node
@@ -35,10 +39,10 @@ class Endings:
         self._data = containers.data
         self._nursery: trio.Nursery
         self._begun: dict[str, str] = {}
-        """The operations whose first data this daemon has fetched, by the ids of the containers."""
+        """Maps container ID to the move operation whose first pass this daemon process received."""
 
     async def finish(self, nursery: trio.Nursery) -> None:
-        """Ends the moves that a daemon of before was part of; what cannot be told yet goes on in `nursery`."""
+        """Finalize moves that a daemon crash interrupted. Undecided moves are retried in `nursery`."""
         self._nursery = nursery
         for id, _ in list(self._node.notes.all(MOVES, Move)):
             if not await self._try_to_settle(id):
@@ -54,8 +58,7 @@ class Endings:
             await trio.sleep(_RETRY)
 
     async def _try_to_settle(self, id: str) -> bool:
-        """Ends a move as its document says; False when that takes others who are not there, or have not ended their
-        part."""
+        """Try to finalize a move. Return False if there is no quorum or the other member has not finished yet."""
         with left_work(move=id):
             try:
                 await self._node.store.barrier()
@@ -66,21 +69,25 @@ class Endings:
         return True
 
     async def _settle(self, id: str) -> bool:
-        """Takes a container back, or removes what is here of one that is another member's, or in another pool; whether
-        it has stayed.
+        """Roll back a move, or delete the local data if the container is now on another member or pool.
 
-        What the new member fetched stays until the move has ended: its last transaction may still come."""
+        The target keeps the data it received until the move has ended, because its final transaction may still commit.
+
+        Returns:
+            True if the container stays here, and in its original pool.
+        """
         intent = self._node.notes.get(MOVES, id, Move)
         if intent is None:
             return True
         member = self._node.member
         if intent.side in ("receive", "take"):
             container = self._node.store.view().get(CONTAINERS, id)
-            if intent.side == "take" and container is not None:  # Also one that is not moving: that may still come.
+            # Even if it is not moving: that transaction may still commit.
+            if intent.side == "take" and container is not None:
                 await self._take_back(id, container.member)
                 container = self._node.store.view().get(CONTAINERS, id)
             if container is not None and container.phase == "moving":
-                raise Unavailable("the move has not ended yet")
+                raise Unavailable("the move is still in progress")
             has_stayed = container is not None and container.member == member
         else:
             has_stayed = await self._take_back(id)
@@ -96,9 +103,10 @@ class Endings:
         return has_stayed
 
     async def _settle_pool(self, id: str, intent: Move) -> bool:
-        """Removes the data of a container from the pool in which it is not; whether it is where it was.
+        """Delete the unused copy after a move between pools, and return whether the container is in its original pool.
 
-        Those of one that has no document any more all stay: it could have been in either."""
+        If the container has no record any more, both copies are kept, because either could be the valid one.
+        """
         container = self._node.store.view().get(CONTAINERS, id)
         if container is None:
             return True
@@ -109,8 +117,7 @@ class Endings:
         return is_kept
 
     async def _remove(self, id: str, intent: Move) -> None:
-        """Removes the data of a move, and ends what runs on them, unless the name is that of another container here
-        meanwhile."""
+        """Stop a moved container and delete its local data, unless another local container has taken its name."""
         if not self._is_of_another(id, intent.name):
             await self._containers.runner.end(intent.name)
             made = Container(name=intent.name, member=self._node.member, pool=intent.pool)
@@ -118,15 +125,17 @@ class Endings:
         remove_backups(self._node.directory, intent.backups)
 
     def _is_of_another(self, id: str, name: str) -> bool:
-        """Whether another container of this member bears a name."""
+        """Return whether a name belongs to a different container on this member."""
         view = self._node.store.view()
         other = names.bearer(view, name)
         bearer = view.get(CONTAINERS, other) if other else None
         return other != id and bearer is not None and bearer.member == self._node.member
 
     async def _take_back_patiently(self, id: str) -> bool:
-        """Takes a container back whose move did not succeed, however long it takes to know that; its data stay here
-        either way."""
+        """Roll back a failed move, waiting indefinitely for quorum, and return whether the container stayed here.
+
+        The local data is kept in either case.
+        """
         while True:
             try:
                 has_stayed = await self._take_back(id)
@@ -138,13 +147,15 @@ class Endings:
             return has_stayed
 
     async def _take_back(self, id: str, owner: int | None = None) -> bool:
-        """Gives a container back to its `owner`, this member unless told; whether it is that one's."""
+        """Roll a move back to `owner`, by default this member, and return whether that member has the container."""
         me = self._node.member
         return await self._write(f"member:{me}", lambda draft: move_rules.take_back(draft, id, owner or me))
 
     async def _conclude(self, id: str) -> bool:
-        """Ends a move as its document says: the container is taken back, or what is left of it here is removed (False).
-        When nobody can tell now, that is done in the background, and the container is busy until then."""
+        """Finalize or roll back a move, and return False if the container has left.
+
+        If the outcome cannot be determined now, this continues in the background and the container stays busy.
+        """
         try:
             return await self._settle(id)
         except Unavailable:
@@ -165,5 +176,5 @@ class Endings:
         return container
 
     def is_shared(self, id: str) -> bool:
-        """Whether all members see the volumes of a container: nothing is copied then."""
+        """Return whether a container is on a shared storage pool, in which case a move copies no data."""
         return self._storage.shared.has(self._get(id).pool)

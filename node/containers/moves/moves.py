@@ -1,7 +1,7 @@
-"""Containers that leave this member for another one (spec/clustering.md 8), or for another pool of its own.
+"""Source side of container moves to another cluster member or another storage pool.
 
-Owns the order of data and document at the old member. The processes of a container that runs stand still until the
-document says whose they are."""
+In a live move, the container stays frozen until the database records which member owns it.
+"""
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
@@ -29,14 +29,15 @@ from lxdnode.node.wire.waiting import unless
 
 
 class Moves(Receiving):
-    """Containers that leave: `send`, `change_pool`, and what the new member asks for meanwhile. Those that come are in
-    `Receiving`, which this is; how either ends is in `Endings`."""
+    """Moves containers from this member to another member or pool, and serves their data to the target.
+
+    The target side is inherited from `Receiving`, and finalization from `Endings`.
+    """
 
     async def send(
         self, id: str, target: int, name: str, operation: str, author: str, *, with_processes: bool = False
     ) -> None:
-        """Moves a container of this member to another one, under the same or another name; one that runs only
-        `with_processes`."""
+        """Move a container to another member, optionally renaming it. A running container requires `with_processes`."""
         await self._node.until_ready()
         async with self._containers.exclusive(id, "move"):
             check_owners(self._node.notes, id)
@@ -44,7 +45,8 @@ class Moves(Receiving):
             if live is not None and not with_processes:
                 raise NodeError(move_rules.RUNNING)
             if live is not None and self.is_shared(id):
-                raise NodeError(move_rules.RUNNING)  # Its processes would hold on to the volume that the new one needs.
+                # Its processes would keep the volume busy, and the target needs it.
+                raise NodeError(move_rules.RUNNING)
             asked = Handover(self._node.member, name, operation, live=live is not None)
             self._node.store.rehearse(lambda draft: move_rules.begin(draft, id, name, operation, live=asked.live))
             if live is not None:
@@ -63,7 +65,7 @@ class Moves(Receiving):
         if self.is_shared(id):
             point_of_no_return()
             await self._storage.shared.release(self._get(id).pool, self._get(id).name, self._data.snapshots(id))
-        with interruptible():  # The caller takes the container back, unless the target has committed first.
+        with interruptible():  # The caller rolls the move back, unless the target has committed first.
             await self._ask(id, target, asked)
         point_of_no_return()
 
@@ -76,7 +78,11 @@ class Moves(Receiving):
         )
 
     async def _ask(self, id: str, target: int, asked: Handover) -> None:
-        """NodeError, also when the other member falls silent: the container may stand still for it."""
+        """Ask the target member to receive a container, and wait for its response.
+
+        Raises:
+            NodeError: The target failed or went offline. The wait ends then because the container may be frozen.
+        """
         peers, path = self._node.peers, f"/internal/containers/{id}/receive"
         request = partial(peers.request, target, "POST", path, asked)
         with self._containers.transfers.sender(id) as sender:
@@ -84,7 +90,8 @@ class Moves(Receiving):
             if answer is None:
                 name = name_of(self._node.store.view(), target)
                 raise Unavailable(
-                    f"Member {name} is not heard any more: start it, or mend its network, and move it again"
+                    f"Lost contact with target member {name}. Start it or fix its network connection, then "
+                    "retry the move"
                 )
             try:
                 answer.metadata()
@@ -94,8 +101,11 @@ class Moves(Receiving):
                 raise
 
     async def _send_running(self, id: str, live: Live, target: int, asked: Handover, author: str) -> None:
-        """Most of its data go while it runs. For the rest its processes stand still here, until it is known where they
-        go on."""
+        """Live-migrate a container to another member.
+
+        Most data is sent while the container runs. It is then frozen for the final pass, until the outcome of the move
+        is known.
+        """
         check_running(live)
         runner, found = self._containers.runner, expand(self._node.store.view(), id)
         ahead, before = msgspec.structs.replace(asked, ahead=True), list[Pages]()
@@ -125,26 +135,28 @@ class Moves(Receiving):
         await self._conclude(id)
 
     async def _send_ahead(self, id: str, target: int, asked: Handover) -> None:
-        """Who stops the container by force ends this: its root can hold it up (drivers/storage/tree.py)."""
+        """Run a pre-copy pass while the container runs. A forced stop aborts it, since container root can stall it."""
         with self._containers.transfers.leaving(id) as scope, interruptible():
             await self._ask(id, target, asked)
         if scope.cancelled_caught:
-            raise NodeError("The container was stopped by force while its files were sent")
+            raise NodeError("The container was force-stopped while its files were being transferred")
 
     def volume(self, id: str, snapshot: str) -> AsyncIterator[bytes]:
-        """The stream of the volume of a container that moves away, or of a snapshot of it ("" for the first)."""
+        """Return a tar stream of a moving container's root volume, or of a snapshot if `snapshot` is not empty."""
         return self._reported(id, self._stream(self._leaving(id), snapshot))
 
     async def send_files(self, id: str, socket: Socket, is_last: bool) -> None:
-        """Sends the volume of a container that runs while it moves away (passes.py)."""
+        """Send one rsync pass of a container's root volume during a live move."""
         container = self._leaving(id)
         with self._containers.transfers.sending(id):
             async with self._storage.mounted(container.pool, container.name) as volume:
                 await passes.send(volume, socket, is_last=is_last)
 
     def volumes(self, id: str, move: str, last: str, nested: bool) -> AsyncIterator[bytes]:
-        """The volumes of a container that moves away, and of its snapshots, as btrfs and ZFS have them at once.
-        `move`, `last`, `nested`: see `Cargo`."""
+        """Return the btrfs or ZFS send streams of a moving container and its snapshots.
+
+        See `Cargo` for `move`, `last` and `nested`.
+        """
         container = self._leaving(id)
         cargo = Cargo(id, container.pool, container.name, self._data.snapshots(id), move, last, nested)
         return self._reported(id, self._storage.streams.send(cargo))
@@ -159,7 +171,7 @@ class Moves(Receiving):
     def _leaving(self, id: str) -> Container:
         container = self._get(id)
         if container.phase != "moving" or container.member != self._node.member:
-            raise NodeError(f"Container '{container.name}' does not move away from this member")
+            raise NodeError(f"Container '{container.name}' is not being moved from this member")
         return container
 
     async def _stream(self, container: Container, snapshot: str) -> AsyncGenerator[bytes, None]:
@@ -171,12 +183,11 @@ class Moves(Receiving):
     async def change_pool(
         self, id: str, pool: str, operation: str, author: str, *, container_only: bool = False
     ) -> None:
-        """Moves a stopped container of this member to another pool, with its snapshots or (`container_only`) without,
-        which ends them."""
+        """Move a stopped container to another pool on this member. With `container_only`, its snapshots are deleted."""
         await self._node.until_ready()
         async with self._containers.exclusive(id, "move"):
             check_owners(self._node.notes, id)
-            if self._containers.runner.live(id) is not None:  # The report of its start may still wait.
+            if self._containers.runner.live(id) is not None:  # Its start may not be recorded in the database yet.
                 raise NodeError(move_rules.RUNNING)
             found, snapshots = expand(self._node.store.view(), id), self._data.snapshots(id)
             container, copied = found.container, [] if container_only else snapshots
@@ -190,7 +201,7 @@ class Moves(Receiving):
                 await self._write(
                     author, lambda draft: move_rules.change_pool(draft, id, pool, operation, container_only)
                 )
-            except Exception:  # Whatever it is, one of the two copies goes.
+            except Exception:  # After any failure, one of the two copies must be deleted.
                 if await self._conclude(id):
                     raise
             else:

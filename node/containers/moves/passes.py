@@ -1,8 +1,9 @@
-"""The files of a container that runs while it moves to another member: rsync sends them while it runs, and what differs
-afterwards while it stands still.
+"""Transfer a container's files with rsync during a live move between members.
 
-Rejected: tar's incremental backups, which go by the times of files and the numbers of directories. What was renamed
-while tar read was missing then, and what a program wrote by a memory mapping."""
+The first passes run while the container is running. The final pass sends the differences while it is frozen.
+Incremental tar was rejected: it relies on timestamps and directory inode numbers, so it missed files renamed during the
+read and data written through mmap.
+"""
 
 from pathlib import Path
 from urllib.parse import quote
@@ -21,25 +22,38 @@ _FEATURES = frozenset({"xattrs", "delete", "links", "acls"})
 
 
 async def send(volume: Path, socket: Socket, *, is_last: bool) -> None:
-    """Sends a volume to the member at the other end. `is_last`: it stands still, and every file is compared.
-    DriverError or NodeError; the other end hears only that it breaks off."""
+    """Send one rsync pass of a volume to the target member.
+
+    Args:
+        is_last: This is the final pass. The container is frozen and every file is compared by checksum.
+
+    Raises:
+        DriverError: rsync failed. The target sees only a broken connection.
+        NodeError: The connection failed.
+    """
     try:
         await rsync.send(volume, Files(socket), features=features(is_last))
     except DriverError as error:
-        logger.warning("files of a move not sent", volume=str(volume), error=str(error))
+        logger.warning("failed to send files for a live move", volume=str(volume), error=str(error))
         raise
 
 
 async def receive(peers: Peers, member: int, id: str, volume: Path, *, is_last: bool) -> None:
-    """Makes a volume equal to that of a container which another member sends, or ready for the last pass.
-    DriverError or NodeError."""
+    """Receive one rsync pass of a container's volume from another member.
+
+    After a pass that is not the last, the volume is prepared for the next one.
+
+    Raises:
+        DriverError: rsync failed.
+        NodeError: The connection failed.
+    """
     path = f"/internal/containers/{quote(id, safe='')}/files?last={int(is_last)}"
     async with peers.connected(member) as stream, upgraded(stream, path) as socket:
         await rsync.receive(volume, Files(socket), features=features(is_last), list_first=True)
     if not is_last:
-        await tree.prepare_refill(volume)  # Now, while the container still runs.
+        await tree.prepare_refill(volume)  # Do it now, while the container is still running.
 
 
 def features(is_last: bool) -> frozenset[str]:
-    """What both ends tell rsync."""
+    """Return the rsync features that both members use for a pass."""
     return _FEATURES | {"checksum"} if is_last else _FEATURES

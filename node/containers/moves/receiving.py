@@ -1,7 +1,8 @@
-"""Containers that come to this member from another one: their data are fetched, or are there already, and it takes them
-over (spec/clustering.md 8).
+"""Target side of container moves between cluster members.
 
-Owns the order of data, processes and document at the new member."""
+The target fetches the data unless it is on a shared pool, restores the processes of a live move, and then commits the
+transaction that makes it the owner.
+"""
 
 import uuid
 from collections.abc import AsyncIterator
@@ -34,12 +35,16 @@ from lxdnode.node.store.documents import Draft
 
 logger = structlog.get_logger(__name__)
 _PATIENCE = 30.0
-"""Seconds for which a move waits until what another one has left in its way is removed."""
+"""Seconds to wait for the cleanup of an earlier move whose volume has the same name."""
 
 
 class Handover(msgspec.Struct):
-    """What the old member asks of the new one: to fetch a container's data from it, and to take it over. `live`: with
-    its processes, whose state is among the data. `ahead`: it runs on, and the rest of its data follows."""
+    """Request from the source member of a move, asking the target to fetch a container and take it over.
+
+    Attributes:
+        live: This is a live move, and the data includes a CRIU checkpoint.
+        ahead: This is a pre-copy pass. The container keeps running and more data follows.
+    """
 
     member: int
     name: str
@@ -49,11 +54,14 @@ class Handover(msgspec.Struct):
 
 
 class Receiving(Endings):
-    """Containers that come: `receive` and `take`. How that ends is in `Endings`, which this is."""
+    """Receives containers that move to this member. Finalization is inherited from `Endings`."""
 
     async def take(self, id: str, name: str, operation: str, author: str) -> None:
-        """Takes over a container of a member that is away, whose data this one sees too. DriverError while that host
-        still has them in use."""
+        """Take over a container on a shared pool from a member that is offline.
+
+        Raises:
+            DriverError: The other host still has the volumes in use.
+        """
         await self._node.until_ready()
         asked = Handover(self._get(id).member, self._get(id).name, operation)
         begin = partial(move_rules.begin, id=id, name=name, operation=operation, is_abandoned=True)
@@ -64,7 +72,7 @@ class Receiving(Endings):
         await self._rename(id, name, author)
 
     async def receive(self, id: str, request: Handover) -> None:
-        """Fetches the data of a container that another member lets go, and takes it over."""
+        """Fetch a container's data from the source member of a move, and take ownership of the container."""
         await self._node.until_ready()
         await self._node.store.barrier()
         if self.is_shared(id):
@@ -76,11 +84,11 @@ class Receiving(Endings):
 
     @asynccontextmanager
     async def _taking(self, id: str, side: Literal["receive", "take"]) -> AsyncIterator[None]:
-        """Notes that a container whose data all members see becomes this one's in the block."""
+        """Keep a move intent record while the block takes over a container on a shared pool."""
         async with self._node.locks.hold(id, "move"), Undo() as undo:
             container = self._get(id)
             self._node.notes.put(MOVES, id, Move(side, container.pool, container.name, self._data.snapshots(id)))
-            undo.add("see how the move ended", self._settle_in_background, id)
+            undo.add("finalize the move", self._settle_in_background, id)
             yield
         self._forget_intent(id)
         self._containers.runner.maas.follow(expand(self._node.store.view(), id))
@@ -99,25 +107,25 @@ class Receiving(Endings):
         async with self._node.locks.hold(id, "move"), Undo() as undo:
             found = expand(self._node.store.view(), id)
             if found.container.phase != "moving" or found.container.operation != request.operation:
-                raise NodeError(f"The move of container '{found.name}' was given up")
-            undo.add("see how the move ended", self._settle_in_background, id)
+                raise NodeError(f"The move of container '{found.name}' was aborted")
+            undo.add("finalize the move", self._settle_in_background, id)
             await self._bring(found, request)
             if request.ahead:
-                self._settle_in_background(id)  # Unless the rest comes.
+                self._settle_in_background(id)  # Cleans up if the remaining passes never arrive.
                 return
             await self._go_over(found, request)
         self._forget_intent(id)
         self._containers.runner.maas.follow(found)
 
     async def _bring(self, found: Expanded, request: Handover) -> None:
-        """Has here what the container has where it leaves: all of it, or what differs since it came."""
+        """Fetch a container's data from the source: everything on the first pass, and the differences afterwards."""
         id, container, left = found.id, found.container, self._node.notes.get(MOVES, found.id, Move)
         if left is not None and left.operation == request.operation:
             self._check_begun(id, request)
             async with self._storage.mounted(container.pool, request.name) as volume:
                 await self._synchronize(volume, id, request)
             return
-        if left is not None:  # Of a move that failed: this is a new one.
+        if left is not None:  # Left by an earlier move that failed.
             await self._remove(id, left)
             self._forget_intent(id)
         pool, snapshots = container.pool, self._data.snapshots(id)
@@ -129,7 +137,7 @@ class Receiving(Endings):
         self._begun[id] = request.operation
 
     async def _go_over(self, found: Expanded, request: Handover) -> None:
-        """Makes a container this member's whose data are here; its processes go on once it is."""
+        """Commit the move of a container whose data has arrived, and resume its processes if the move is live."""
         id, runner = found.id, self._containers.runner
         await self._data.secure(found.container.pool, request.name, self._data.snapshots(id))
         if request.live:
@@ -140,7 +148,7 @@ class Receiving(Endings):
                 await runner.go_on(id)
 
     async def _check(self, id: str, request: Handover, pool: str, snapshots: list[str]) -> None:
-        with trio.move_on_after(_PATIENCE):  # A container of this name may have been given up here just now.
+        with trio.move_on_after(_PATIENCE):  # A move of a container with this name may just have been aborted.
             for other, left in list(self._node.notes.all(MOVES, Move)):
                 if (left.pool, left.name) == (pool, request.name) and other != id:
                     await self._try_to_settle(other)
@@ -150,10 +158,14 @@ class Receiving(Endings):
         self._node.store.rehearse(lambda draft: self._complete(draft, id, request))
 
     def _check_begun(self, id: str, request: Handover) -> None:
-        """NodeError when the rest of what a daemon of before has fetched comes: a power cut may have taken of that what
-        was not on the disk."""
+        """Raise NodeError if the first pass of a move was received by a previous daemon process.
+
+        A power loss may have discarded data of that pass that was not yet on disk.
+        """
         if self._begun.get(id) != request.operation:
-            raise NodeError(f"lxd-node was started anew where container '{request.name}' moves to: move it again")
+            raise NodeError(
+                f"The target member restarted while container '{request.name}' was being moved. Retry the move"
+            )
 
     def _complete(self, draft: Draft, id: str, request: Handover) -> None:
         host = self._containers.host
@@ -163,15 +175,18 @@ class Receiving(Endings):
         try:
             await self._write(f"member:{request.member}", lambda draft: self._complete(draft, id, request))
         except Unavailable:
-            raise  # It may be this member's all the same: `_settle` finds out.
+            raise  # The transaction may have committed anyway. `_settle` finds out.
         except NodeError:
-            await self._containers.runner.end(request.name)  # The processes go on where they were.
+            await self._containers.runner.end(request.name)  # The processes resume on the source.
             raise
 
     async def _check_free(self, pool: str, name: str, snapshots: list[str]) -> None:
         driver, volume = self._storage.driver(pool), Volume(Kind.CONTAINER, name)
         if await driver.has_volume(volume):
-            raise NodeError(f"Data of an unknown container {name} are in the way: move {driver.place(volume)} away")
+            raise NodeError(
+                f"Cannot move container {name}: an orphaned volume with that name exists. Move "
+                f"{driver.place(volume)} away"
+            )
         for snapshot in snapshots:
             await self._storage.snapshots.check_free(pool, name, snapshot)
 
@@ -179,7 +194,7 @@ class Receiving(Endings):
         url = f"/internal/containers/{id}/volume?snapshot={quote(snapshot, safe='')}"
         async with self._node.peers.exchange(member, "GET", url) as exchange:
             if exchange.status != 200:
-                raise NodeError(f"member {member} answered {exchange.status} for {url}")
+                raise NodeError(f"member {member} returned HTTP status {exchange.status} for {url}")
             await stream.receive(exchange.chunks(), path)
 
     async def _synchronize(self, volume: Path, id: str, request: Handover) -> None:
@@ -188,7 +203,7 @@ class Receiving(Endings):
     async def _fetch(self, id: str, request: Handover, pool: str, snapshots: list[str]) -> None:
         fill = partial(self._fill, id=id, member=request.member)
         storage, size = self._storage, root_size(expand(self._node.store.view(), id))
-        has_streams = storage.streams.are_sent(pool) and not request.live  # Of one that runs more will come.
+        has_streams = storage.streams.are_sent(pool) and not request.live  # A live move needs further rsync passes.
         if has_streams and await self._fetch_streams(id, request, pool, snapshots, size):
             return
         whole = partial(self._synchronize, id=id, request=request) if request.live else fill
@@ -198,13 +213,18 @@ class Receiving(Endings):
             await storage.snapshots.fill(pool, request.name, snapshot, one, size, trust)
 
     async def _fetch_streams(self, id: str, request: Handover, pool: str, snapshots: list[str], size: str) -> bool:
-        """False when the other member has a version that sends none."""
+        """Fetch a container as optimized send streams. Return False if the source's version does not support them."""
         cargo = Cargo(id, pool, request.name, snapshots)
         if last := self._storage.streams.bases.last_move(pool, id):
             try:
                 return await self._fetch_since(last, request.member, cargo, size)
-            except DriverError as error:  # The base has gone with that. It may have taken the room, or been damaged.
-                logger.warning("all of a container is fetched again", container=request.name, error=str(error))
+            # The failure discarded the cached parent, which may have filled the pool or been damaged.
+            except DriverError as error:
+                logger.warning(
+                    "incremental transfer failed, fetching the whole container",
+                    container=request.name,
+                    error=str(error),
+                )
         return await self._fetch_since("", request.member, cargo, size)
 
     async def _fetch_since(self, last: str, member: int, cargo: Cargo, size: str) -> bool:
@@ -214,6 +234,6 @@ class Receiving(Endings):
             if exchange.status == 404:
                 return False
             if exchange.status != 200:
-                raise NodeError(f"member {member} answered {exchange.status} for {url}")
+                raise NodeError(f"member {member} returned HTTP status {exchange.status} for {url}")
             await self._storage.receive_from_member(cargo, exchange.chunks(), size)
         return True

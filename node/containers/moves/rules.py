@@ -1,7 +1,8 @@
-"""What may be written about a container that moves to another member (spec/clustering.md 8), or another pool.
+"""Transaction functions for moving a container to another member or storage pool.
 
-Owns the fence: a container that is `moving` becomes either the new member's or its old one's again, and both write
-the same document, so that they can never both be right. Refuses to copy data."""
+The `moving` phase acts as a fence. The target's commit and the source's rollback write the same record, so only one of
+them can succeed.
+"""
 
 import msgspec
 
@@ -15,19 +16,23 @@ from lxdnode.node.storage.records import POOLS
 from lxdnode.node.store.documents import Draft
 
 RUNNING = "Container is running. Stop it first"
-"""Why a container that runs does not move: LXD's words, and what to do."""
+"""Error for an attempt to move a running container: LXD's message, followed by the remedy."""
 _RENAMED = 'Copying stateful containers requires that source "{}" and target "{}" name be identical'
 _OTHER_IDS = (
-    "The processes of container {} cannot move: their user ids on the host ({}) would be others there ({}). "
-    "Stop it first, or give both members the same /etc/subuid and /etc/subgid"
+    "Cannot live-migrate container {}: its ID map on the source member ({}) differs from the one on the "
+    "target ({}). Stop it first, or give both members the same /etc/subuid and /etc/subgid"
 )
 
 
 def begin(draft: Draft, id: str, name: str, operation: str, *, live: bool = False, is_abandoned: bool = False) -> None:
-    """Lets an operation move a container, to another member perhaps under another `name`. `live`: its processes come
-    along, which need the name that they know. `is_abandoned`: its member is away, and with it what ran there."""
+    """Put a container into the `moving` phase for an operation, and reserve `name` if it is a new name.
+
+    Args:
+        live: This is a live move, which cannot change the container's name.
+        is_abandoned: The container's member is offline, so the container is not treated as running.
+    """
     container = _get(draft, id)
-    # Who was moving it may be the one that is away, or have gone as well: what that writes later is refused.
+    # The member that was moving it may be offline too. Anything that member writes later is rejected.
     if not (is_abandoned and container.phase == "moving"):
         check_created(container)
     if rules.is_running(draft, id) and not live and not is_abandoned:
@@ -41,23 +46,26 @@ def begin(draft: Draft, id: str, name: str, operation: str, *, live: bool = Fals
 
 
 def take_back(draft: Draft, id: str, member: int) -> bool:
-    """Makes a container its old member's again; False when the other one was faster, or it has gone."""
+    """Roll a move back to the source member. Return False if the target committed first or the container is gone."""
     container = draft.get(CONTAINERS, id)
     if container is None or container.member != member:
         return False
     if container.phase == "moving":
         container = msgspec.structs.replace(container, phase="created", operation="")
         names.release(draft, id)
-    # Also when it does not move: a `begin` whose outcome is unknown may still come, and nobody would end that move.
+    # Write even if it is not moving, to fence off a `begin` with unknown outcome that nobody would finalize.
     draft.put(CONTAINERS, id, container)
     return True
 
 
 def complete(draft: Draft, id: str, name: str, operation: str, host: rules.Host, *, live: bool = False) -> None:
-    """Makes a container the member's at `host`, whose data it has. NodeError when the move was given up meanwhile, and
-    when its processes come along (`live`) and would need other ids there.
+    """Commit a move by assigning the container to the member at `host`, which has received its data.
 
-    Backups do not come along, as with LXD, whose move is a copy."""
+    Backups are not moved, as in LXD, where a move is a copy.
+
+    Raises:
+        NodeError: The move was aborted, or it is live and the container would get a different ID map.
+    """
     found = expand(draft, id)
     container = found.container
     _check_moving(container, operation)
@@ -82,8 +90,13 @@ def complete(draft: Draft, id: str, name: str, operation: str, host: rules.Host,
 
 
 def change_pool(draft: Draft, id: str, pool: str, operation: str, container_only: bool) -> None:
-    """Puts a container and its snapshots on the pool where their data are now. Those of one that has moved alone end.
-    NodeError when the move was given up."""
+    """Commit a move between pools by assigning a container and its snapshots to the new pool.
+
+    With `container_only`, the snapshot records are deleted instead.
+
+    Raises:
+        NodeError: The move was aborted.
+    """
     found = expand(draft, id)
     container = found.container
     _check_moving(container, operation)
@@ -106,7 +119,7 @@ def change_pool(draft: Draft, id: str, pool: str, operation: str, container_only
 
 def _check_moving(container: Container, operation: str) -> None:
     if container.phase != "moving" or container.operation != operation:
-        raise NodeError(f"The move of container '{container.name}' was given up")
+        raise NodeError(f"The move of container '{container.name}' was aborted")
 
 
 def _get(draft: Draft, id: str) -> Container:

@@ -1,5 +1,4 @@
-"""Transfers of containers between servers, or members, that are under way, so that a deletion or a forced stop can end
-them."""
+"""Track container migrations and moves in progress, so that a deletion or forced stop can abort them."""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -14,7 +13,7 @@ _SENDER_EXIT_TIMEOUT = 10.0
 
 
 class Sender:
-    """The source side of a move. When it fails, the target member sees only a truncated stream, not the cause."""
+    """Records a failure on the source side of a move. The target sees only a truncated stream, not the cause."""
 
     def __init__(self) -> None:
         self._error = ""
@@ -41,7 +40,7 @@ class Sender:
 
 
 class Transfers:
-    """By the ids of the containers."""
+    """Registry of the container transfers in progress on this member, by container ID."""
 
     def __init__(self) -> None:
         self._coming: dict[str, trio.CancelScope] = {}
@@ -51,21 +50,25 @@ class Transfers:
 
     @contextmanager
     def coming(self, id: str) -> Iterator[None]:
-        """While the data of a container come. NodeError when it was deleted meanwhile."""
+        """Register an incoming transfer for the duration of the block.
+
+        Raises:
+            NodeError: The container was deleted during the transfer.
+        """
         with _known(self._coming, id) as scope:
             yield
         if scope.cancelled_caught:
-            raise NodeError("The container was deleted before its data came")
+            raise NodeError("The container was deleted while its data was being received")
 
     @contextmanager
     def leaving(self, id: str) -> Iterator[trio.CancelScope]:
-        """While the files of a container are sent; the scope tells whether that was broken off."""
+        """Register an outgoing transfer for the block. The yielded cancel scope shows whether it was aborted."""
         with _known(self._leaving, id) as scope:
             yield scope
 
     @contextmanager
     def writing(self, id: str) -> Iterator[None]:
-        """While CRIU writes the processes of a container, which can hold it up: their end is the end of that."""
+        """Register a CRIU dump for the duration of the block. The container can stall the dump until it is killed."""
         self._written.add(id)
         try:
             yield
@@ -82,19 +85,22 @@ class Transfers:
             del self._senders[id]
 
     def sending(self, id: str) -> AbstractContextManager[None]:
-        """Report the error of a block that sends a container's data to the move that waits for them, if any."""
+        """Report the error of a block that sends a container's data to the move that is waiting for it, if any."""
         return self._senders.get(id, Sender()).sending()
 
     def refuse(self, id: str) -> bool:
-        """Ends the coming of a container, which takes it back, unless it has just come; False when none comes."""
+        """Cancel a container's incoming transfer, and return whether there was one.
+
+        The creation is rolled back unless the transfer has just completed.
+        """
         return _cancel(self._coming, id)
 
     def leaves(self, id: str) -> bool:
-        """Whether a container is being sent, or written for that."""
+        """Return whether a container is being sent, or checkpointed in order to be sent."""
         return id in self._leaving or id in self._written
 
     def break_off(self, id: str) -> None:
-        """Ends the sending of a container, if it is being sent."""
+        """Cancel a container's outgoing transfer, if there is one."""
         _cancel(self._leaving, id)
 
 

@@ -1,1 +1,1 @@
-"""Containers that run on this member: started, changed while they run, and watched."""
+"""Start, live-update and monitor the running containers on this member."""

@@ -25,7 +25,7 @@ from lxdnode.node.store.documents import Draft, View
 
 logger = structlog.get_logger(__name__)
 Addresses = Mapping[tuple[str, str], users.Nic]
-"""(bridge, IP or MAC address) -> the NIC that has it."""
+"""Maps (bridge, IP or MAC address) to the NIC that has the address."""
 
 
 class AddressGuard:
@@ -39,14 +39,14 @@ class AddressGuard:
         self._reports = reports
         self._live = live
         self._reserved: list[tuple[str, Addresses]] = []
-        """By container id, for the starts and device changes that are in progress."""
+        """(container ID, addresses) for each start or device change in progress."""
 
     def held(self) -> dict[tuple[str, str], str]:
-        """Return the id of the container that holds each (bridge, address) on this member."""
+        """Return the ID of the container that holds each (bridge, address) on this member."""
         return {address: id for id, addresses in self._holders() for address in addresses}
 
     def _holders(self) -> list[tuple[str, Addresses]]:
-        # What is plugged in, not what is configured: a profile can give a container an address that it never gets.
+        # Use the attached NICs, not the configured ones: a profile can give a container an address that it never gets.
         return [*((id, _addresses(_plugged_nics(live))) for id, live in self._live.items()), *self._reserved]
 
     async def allocate(self, id: str, *, in_use: bool) -> Expanded:
@@ -129,10 +129,11 @@ class AddressGuard:
 
 
 def _announce_start(draft: Draft, id: str, wanted: Addresses, rivals: Mapping[str, Addresses]) -> None:
-    """Record a container as running before it starts, unless a rival runs.
+    """Record a container as running before it starts, unless a container with a conflicting address is running.
 
-    Of two members that try this at once, one gets a conflict and then sees the other's container running. Rejected: a
-    separate claim, which would need its own cleanup after a crash."""
+    If two members try this at once, one gets a transaction conflict and then sees the other's container running. A
+    separate claim was rejected because it would need its own cleanup after a crash.
+    """
     for rival, addresses in rivals.items():
         if rules.is_running(draft, rival):
             _refuse_overlap(wanted, addresses)

@@ -1,6 +1,4 @@
-"""What this host says of a container's configuration before its next start.
-
-Owns the words for it; refuses to change anything."""
+"""Preflight checks of a container's configuration against this host. They change nothing."""
 
 from lxdnode.drivers.errors import DriverError
 from lxdnode.node.containers import rules
@@ -13,17 +11,23 @@ from lxdnode.node.store.documents import Draft
 
 
 async def check_next_start(node: Node, runner: Runner, id: str) -> None:
-    """Looks at what only the next start of a container of this member acts upon: its id map, raw.lxc, and while it is
-    stopped its AppArmor profile. NodeError or DriverError with LXD's words."""
+    """Validate the settings that take effect only at a container's next start.
+
+    These are its ID map, `raw.lxc` and, while it is stopped, its AppArmor profile.
+
+    Raises:
+        NodeError: The ID map or `raw.lxc` is invalid.
+        DriverError: The AppArmor profile is invalid.
+    """
     found = expand(node.store.view(), id)
-    rules.complete(Draft(node.log.state), id, runner.host)  # For its refusals.
+    rules.complete(Draft(node.log.state), id, runner.host)  # Dry run, for validation only.
     if found.config.get("raw.apparmor") and runner.live(id) is None:
         await runner.apparmor.check(starting.confinement(found.name, found.config))
     await check_raw(runner, found.config.get("raw.lxc", ""))
 
 
 async def check_raw(runner: Runner, lines: str) -> None:
-    """Lets liblxc read raw.lxc. NodeError with LXD's words."""
+    """Raise NodeError if liblxc cannot parse a `raw.lxc` value."""
     try:
         if lines:
             await runner.runtime.check(lines)

@@ -1,7 +1,7 @@
-"""What comes and goes on the host while containers have it: device nodes, and lxcfs.
+"""Watch the host for changes that affect running containers: device nodes and lxcfs.
 
-Owns noticing that; refuses to plug devices (`plugging.py` does, by comparing with what is there), to start lxcfs, and
-to know its files (`drivers/runtime/lxcfs.py` does)."""
+A device node change triggers a live update of the container. This module does not attach devices or start lxcfs.
+"""
 
 import os
 from collections.abc import Callable, Mapping
@@ -22,16 +22,23 @@ from lxdnode.node.wire.waiting import unless
 
 logger = structlog.get_logger(__name__)
 _LOOK = 2.0
-"""Seconds between two looks at lxcfs. When it has died its files give errors until then; nothing tells of its end."""
+"""Seconds between lxcfs health checks. Its exit sends no notification, and its files return errors until the next
+check.
+"""
 _LONGEST_PAUSE = 3600.0
-"""Seconds between two tries for a container that takes none: what is in the way there may be its root's work."""
+"""Maximum seconds between attempts to remount lxcfs in a container. Container root may be causing the failure."""
 _PATIENCE = 5.0
-"""Seconds in which lxcfs must answer."""
+"""Seconds within which lxcfs must respond."""
 
 
 class Hotplug:
-    """Watches for the device nodes that running containers want, by id; `update` has one of them brought up to
-    date, and does not wait for that. `pools`: where those are mounted."""
+    """Watches the host device nodes that running containers use.
+
+    Args:
+        live: Running containers by ID.
+        update: Schedules a live update of a container without waiting for it.
+        pools: Directory in which the storage pools are mounted.
+    """
 
     def __init__(self, live: Mapping[str, Live], update: Callable[[str], object], pools: Path) -> None:
         self._pools = pools
@@ -40,12 +47,15 @@ class Hotplug:
         self._changed = trio.Event()
 
     def look_again(self) -> None:
-        """Other devices are wanted now."""
+        """Rebuild the watch list because the configured devices have changed."""
         self._changed.set()
 
     async def run(self) -> None:
-        """Until cancelled. Each round watches anew, since what has just appeared may be a directory on the way; the
-        watch stands before the look, so that nothing is missed in between."""
+        """Watch device nodes until cancelled.
+
+        The watches are rebuilt in each round, because a new entry may be a parent directory of a watched path. They are
+        installed before the containers are updated, so no event is missed.
+        """
         while True:
             self._changed = trio.Event()
             with Watch() as watch:
@@ -58,7 +68,7 @@ class Hotplug:
 
 
 def _watched(live: Live, pools: Path) -> set[Path]:
-    """The nodes that a container wants or still has, and where those of them lead that are links."""
+    """Return the device node paths that a container requests or still has, plus their symlink targets."""
     paths = {path for entry in live.wanted.values() for path in DEVICE_TYPES[entry["type"]].watched(entry, pools)}
     parts = (part for one in live.plugged.values() for part in one.parts)
     paths |= {Path(part.source) for part in parts if isinstance(part, Access) and part.source}
@@ -66,8 +76,7 @@ def _watched(live: Live, pools: Path) -> set[Path]:
 
 
 class Lxcfs:
-    """lxcfs in the containers that run: there from the start, taken out when it has died, and put in anew when it is
-    back."""
+    """Keeps lxcfs mounted in running containers: unmounts it when it dies and remounts it when it returns."""
 
     def __init__(self, directory: Path, live: Mapping[str, Live]) -> None:
         self._directory = directory
@@ -76,16 +85,16 @@ class Lxcfs:
         self._found: Plugged | None = None
         self._is_missed = False
         self._failed: dict[str, tuple[float, float]] = {}
-        """By container: when it is tried again, and the pause before that."""
+        """Time of the next retry and the current backoff, by container name."""
 
     async def plugged(self) -> dict[str, Plugged]:
-        """What a container that starts gets, for its plugged devices."""
+        """Return the lxcfs mounts for a starting container, in the format of its attached devices."""
         if self._found:
-            await self.look()  # liblxc would wait for ever for one that hangs.
+            await self.look()  # liblxc would wait forever for a hung lxcfs.
         return {LXCFS: self._found} if self._found else {}
 
     async def run(self, spawner: Spawner) -> None:
-        """Until cancelled. A container whose files do not answer holds up no other one."""
+        """Monitor lxcfs until cancelled. A container with hung files does not block the others."""
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.sleep(_LOOK)
@@ -96,7 +105,7 @@ class Lxcfs:
                         nursery.start_soon(self._renew, spawner, live)
 
     async def look(self) -> None:
-        """Learns whether lxcfs runs, and says so when that has changed."""
+        """Check whether lxcfs responds, and log when that changes."""
         found = None
         with trio.move_on_after(_PATIENCE):
             found = await trio.to_thread.run_sync(_find_lxcfs, abandon_on_cancel=True, limiter=self._thread)
@@ -105,13 +114,13 @@ class Lxcfs:
             return
         self._is_missed = found is None
         if self._is_missed:
-            words = "lxcfs does not answer: containers see the host's memory and processors (service lxcfs restart)"
+            words = "lxcfs is not responding: containers see the host's memory and CPUs (run: service lxcfs restart)"
             logger.warning(words, directory=str(lxcfs.ROOT))
         else:
-            logger.info("lxcfs answers again: containers see their own memory and processors")
+            logger.info("lxcfs is responding again: containers see their own memory and CPUs")
 
     async def _renew(self, spawner: Spawner, live: Live) -> None:
-        """Brings a container to what is on the host."""
+        """Update a container's lxcfs mounts to match the current lxcfs instance on the host."""
         async with live.lock:
             try:
                 if live.running.alive:
@@ -120,7 +129,12 @@ class Lxcfs:
             except (DriverError, OSError) as error:
                 if live.running.alive:
                     pause = self._postpone(live.running.name)
-                    logger.warning("lxcfs not renewed", container=live.running.name, error=str(error), retry_in=pause)
+                    logger.warning(
+                        "failed to remount lxcfs in container",
+                        container=live.running.name,
+                        error=str(error),
+                        retry_in=pause,
+                    )
 
     def _postpone(self, container: str) -> float:
         pause = min(2 * self._failed.get(container, (0.0, _LOOK))[1], _LONGEST_PAUSE)
@@ -129,7 +143,7 @@ class Lxcfs:
 
     async def _exchange(self, spawner: Spawner, live: Live, old: Plugged | None, new: Plugged | None) -> None:
         init, file = live.running.init, Paths(self._directory, live.running.name).plugged
-        # Until all is done the note is of neither, so that whoever comes next begins anew.
+        # Until this completes, the saved state matches neither instance, so that a retry starts over.
         live.plugged[LXCFS] = Plugged({}, [*_mounts(new or old)])
         live.note_plugged(file)
         for mount in _mounts(old):

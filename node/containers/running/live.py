@@ -1,7 +1,7 @@
-"""What this member knows of the containers that run on it: for each where its files are, what is in force of its
-documents, and who inside listens to changes (spec/containers.md 13; `api/devlxd.py` serves them).
+"""Runtime state of the containers running on this member.
 
-Owns what must be known to change or end one; refuses to do either (`runner.py`, `plugging.py`, `resources.py` do)."""
+This covers each container's host paths, its applied configuration and devices, and its devlxd event listeners.
+"""
 
 import os
 import shutil
@@ -35,14 +35,15 @@ from lxdnode.node.storage.storage import Storage
 
 logger = structlog.get_logger(__name__)
 TYPES = ("config", "device")
-"""Of events that a container can listen to."""
+"""Event types that a container can subscribe to through devlxd."""
 _BACKLOG = 16
 _QUEUE = 64
-"""Events that a listener may be behind before it is closed: nothing inside a container may hold the daemon's memory."""
+"""Maximum number of queued events before a listener is closed, so that a container cannot exhaust the daemon's memory.
+"""
 
 
 class Paths:
-    """The files of one container on this host, below the member's state directory."""
+    """Paths of one container's logs and runtime files under the member's state directory."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self.logs = directory / "logs" / name
@@ -53,50 +54,55 @@ class Paths:
         self.console = self.logs / "console.log"
         self.stopped = self.devices / "stopped"
         self.starting = self.devices / "starting"
-        """Is there from the beginning of a start to its end."""
+        """Marker file that exists while a start is in progress."""
         self.plugged = self.devices / "plugged"
         self.applied = self.devices / "applied"
         self.devlxd = self.devices / "devlxd"
 
     def make(self) -> None:
-        """Makes the directories, for a container that is to run: it is not `kept_down` any more."""
+        """Create the log and device directories for a start. This also clears the `kept_down` flag."""
         self.logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.devices.parent.mkdir(mode=0o711, exist_ok=True)
         self.devices.mkdir(exist_ok=True)
         self.devices.chmod(0o700)
 
     def keep_down(self) -> None:
-        """Notes without any room that the container is not to start with the daemon: by the sticky bit of its
-        directory. Rejected: a link or a rename, since a new name can need a block. OSError."""
+        """Flag the container as not to be autostarted, in a way that works on a full disk.
+
+        The flag is the sticky bit of the container's device directory. A link or rename could need a new disk block.
+
+        Raises:
+            OSError: The flag could not be set.
+        """
         self.devices.chmod(0o700 | stat.S_ISVTX)
         sync_folder(self.devices)
 
     def forget_kept_down(self) -> None:
-        """Takes `keep_down` back, once the documents say how the container is. OSError."""
+        """Clear the flag that blocks autostart, once the container's state is in the database. May raise OSError."""
         if self.kept_down:
             self.devices.chmod(0o700)
 
     @property
     def kept_down(self) -> bool:
-        """Whether `keep_down` was called since its last start, and its last report."""
+        """Whether autostart has been blocked since the container's last start and last committed status report."""
         return self.devices.exists() and bool(self.devices.stat().st_mode & stat.S_ISVTX)
 
     def forget_run(self) -> None:
-        """Removes the notes of a container that has ended, half written ones too."""
+        """Remove the runtime state files of a stopped container, including partly written ones."""
         for note in (self.plugged, self.applied, self.starting, *self.devices.glob("*.new")):
             note.unlink(missing_ok=True)
 
     def remove(self) -> None:
-        """Removes what only a container that exists has; logs stay until they expire, or another gets the name."""
+        """Remove the container's device directory. Its logs stay until they expire or the name is reused."""
         leftovers.unmount(self.devices)
         shutil.rmtree(self.devices, ignore_errors=True)
 
     def forget_logs(self) -> None:
-        """Removes the logs of a container of this name that has gone: the next one must not show what it wrote."""
+        """Remove the logs under this container name, so that a new container does not show its predecessor's output."""
         shutil.rmtree(self.logs, ignore_errors=True)
 
     def rename(self, new: "Paths") -> None:
-        """Moves the logs to another name."""
+        """Move the container's logs to a new name, and remove the old device directory."""
         if self.logs.exists():
             new.forget_logs()
             self.logs.rename(new.logs)
@@ -104,14 +110,16 @@ class Paths:
 
 
 def listen(directory: Path) -> socket.socket:
-    """A listening socket `sock` in a directory that is mounted into one container alone: it tells who connects.
+    """Create the listening devlxd socket `sock` in a directory.
 
-    To be called by `reach`: somebody inside can list the directory into memory that is never there, and until then the
-    kernel lets nobody make anything in it."""
+    The directory is mounted into only one container, which identifies the client. Call this through `reach`: a process
+    in the container can list the directory into a buffer whose page fault never completes, which blocks file creation
+    in it.
+    """
     directory.mkdir(mode=0o755, exist_ok=True)
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     folder = os.open(directory, os.O_PATH | os.O_DIRECTORY)
-    path = Path(f"/proc/self/fd/{folder}/sock")  # The whole path may be longer than the 107 bytes of an address.
+    path = Path(f"/proc/self/fd/{folder}/sock")  # The full path may exceed the 107-byte limit of a socket address.
     try:
         path.unlink(missing_ok=True)
         listening.bind(str(path))
@@ -127,14 +135,14 @@ def listen(directory: Path) -> socket.socket:
 
 
 class Guest:
-    """The listeners inside one container."""
+    """Publishes devlxd events to the listeners inside one container."""
 
     def __init__(self) -> None:
         self._listeners: dict[trio.MemorySendChannel[dict[str, Any]], frozenset[str]] = {}
 
     @contextmanager
     def listen(self, types: frozenset[str]) -> Iterator[trio.MemoryReceiveChannel[dict[str, Any]]]:
-        """Events of some types, as they come; the channel ends for a listener that is too slow."""
+        """Subscribe to events of the given types. The channel is closed if the listener falls too far behind."""
         send, receive = trio.open_memory_channel[dict[str, Any]](_QUEUE)
         self._listeners[send] = types
         try:
@@ -143,11 +151,11 @@ class Guest:
             self._listeners.pop(send, None)
 
     def tell_device(self, action: str, name: str, entry: Mapping[str, str]) -> None:
-        """Tells that a device was added, removed or updated."""
+        """Publish an event for a device that was added, removed or updated."""
         self._publish("device", {"action": action, "name": name, "config": dict(entry)})
 
     def tell_config(self, old: Mapping[str, str], new: Mapping[str, str]) -> None:
-        """Tells which `user.*` keys have changed; the others are none of the container's business."""
+        """Publish an event for each changed `user.*` key. Other keys are not exposed to the container."""
         for key in sorted(old.keys() | new.keys()):
             if key.startswith("user.") and old.get(key, "") != new.get(key, ""):
                 self._publish("config", {"key": key, "old_value": old.get(key, ""), "value": new.get(key, "")})
@@ -163,22 +171,30 @@ class Guest:
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """An expanded configuration and devices, as far as they are in force."""
+    """The expanded configuration and devices that are currently applied to a running container."""
 
     config: Mapping[str, str]
     devices: Devices
 
 
 class Live:
-    """A container that runs. `ended` is set once everything of it has gone, with `target` saying how. `busy`: an
-    operation sees to what follows its end. `applied`: its expanded configuration, as far as it is in force; `wanted`:
-    its expanded devices; `plugged`: those that are in it. `lock` is held by who changes these.
+    """Handle and runtime state of a running container.
 
-    `pausing`: it stands still for a moment, for who copies its files. `held`: it has come with its processes, which
-    stand still until it is known that they stay; this reports them then.
-
-    `network`: its network namespace, while the host must hold it. `listening`: the socket that is /dev/lxd/sock
-    inside, answered within `serving`; None until there is one again, for who runs longer than this daemon."""
+    Attributes:
+        ended: Set once the container has exited and been cleaned up.
+        target: Whether the container stopped or is rebooting.
+        busy: An operation is responsible for handling the container's exit.
+        applied: The expanded configuration that is currently applied.
+        wanted: The configured expanded devices.
+        plugged: The devices that are actually attached.
+        lock: Held while the applied configuration or the devices change.
+        pausing: The container is briefly frozen while its files are copied.
+        held: Set for a live-migrated container that stays frozen until the migration commits. Calling it records the
+            start.
+        network: Descriptor of the network namespace, while the host must keep it alive.
+        listening: The /dev/lxd/sock socket. After a daemon restart, None until the socket is recreated.
+        serving: Cancel scope of the devlxd server.
+    """
 
     def __init__(
         self, running: Running, found: Expanded, plugged: dict[str, Plugged], listening: socket.socket | None
@@ -200,64 +216,75 @@ class Live:
         self.target: Target = "stop"
 
     async def serve(self, directory: Path, answer: Callable[[], Awaitable[None]]) -> None:
-        """Has `answer` answer what comes by the socket in a directory, until the container ends."""
+        """Run the devlxd handler `answer` until the container exits, creating the socket in `directory` if necessary."""
         with self.serving:
             try:
                 if self.listening is None:
                     self.listening = await reach(self.running.name, listen, directory)
             except (DriverError, OSError) as error:
-                logger.warning("/dev/lxd is not served", container=self.running.name, error=str(error))
+                logger.warning("failed to create the devlxd socket", container=self.running.name, error=str(error))
                 return
             with parcels.closing(self.listening):
                 await answer()
 
     async def abort(self) -> None:
-        """Kills it, and waits until all of it has gone. Its end is not reported. DriverError."""
+        """Kill the container and wait for its cleanup, without recording the stop. May raise DriverError."""
         self.busy = True
         await self.running.kill()
         await self.ended.wait()
 
     @property
     def is_frozen(self) -> bool:
-        """Whether somebody has frozen it. One that only stands still for a copy counts as running: who wants something
-        of it waits for that moment."""
+        """Whether a user has frozen the container.
+
+        A container that is only briefly frozen for a copy counts as running, and requests wait until it resumes.
+        """
         return self.running.frozen and not self.pausing
 
     @property
     def bridged(self) -> list[Nic]:
-        """Its interfaces whose other end is in a bridge of this host, without those that are being plugged."""
+        """The container's veth NICs that are connected to a host bridge, excluding those still being attached."""
         parts = [part for one in self.plugged.values() if one.entry for part in one.parts]
         return [part for part in parts if isinstance(part, Nic) and part.type == "veth" and part.link]
 
     async def keep_network(self) -> None:
-        """Holds the network namespace of a container that has an interface of the host itself: it would be lost with
-        the namespace, or come back under the container's name for it."""
+        """Hold the container's network namespace open if it has a physical NIC.
+
+        When the namespace is destroyed, the NIC would be lost or return to the host under its name inside the
+        container.
+        """
         init, parts = self.running.init, (part for one in self.plugged.values() for part in one.parts)
         has_lent = any(isinstance(part, Nic) and part.type == "phys" for part in parts)
         if has_lent and self.network is None and not self.running.is_hook:
             look = partial(hold_namespace, init, "net")
-            with suppress(OSError, DriverError):  # Init is ending, or root inside keeps us from it.
+            with suppress(OSError, DriverError):  # Init is exiting, or container root is blocking access.
                 self.network = await open_files(init, look, lambda one: [one])
-            if not init.alive:  # Its end may have been seen to already.
+            if not init.alive:  # Its exit may already have been handled.
                 self.release_network()
 
     def note_plugged(self, file: Path) -> None:
-        """Writes its devices down for the next daemon. Not after its end: the file may be its next run's."""
+        """Save the attached devices for the next daemon process.
+
+        Does nothing after the container has exited, because the file may belong to its next run.
+        """
         if not self.ended.is_set():
             save_plugged(file, self.plugged)
 
     def release_network(self) -> None:
-        """Lets the namespace go."""
+        """Close the descriptor that holds the container's network namespace open."""
         if self.network is not None:
             os.close(self.network)
             self.network = None
 
 
 def save_applied(file: Path, live: Live) -> None:
-    """Notes what is in force, for the daemon that finds the container running: the documents may change before that.
-    Readable for root alone, since keys may hold secrets."""
+    """Save a running container's applied configuration for the next daemon process.
+
+    The database may change before that process starts. The file is readable only by root, because keys may hold
+    secrets.
+    """
     if live.ended.is_set():
-        return  # The file may be its next run's.
+        return  # The file may belong to the container's next run.
     temporary = file.with_name(file.name + ".new")
     with open(temporary, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as opened:
         opened.write(msgspec.json.encode(Applied(dict(live.applied), live.wanted)))
@@ -265,7 +292,7 @@ def save_applied(file: Path, live: Live) -> None:
 
 
 def load_applied(file: Path) -> Applied | None:
-    """What `save_applied` noted; None when there is no note."""
+    """Load a container's saved applied configuration, or return None if the file does not exist."""
     try:
         return msgspec.json.decode(file.read_bytes(), type=Applied)
     except FileNotFoundError:
@@ -273,7 +300,7 @@ def load_applied(file: Path) -> Applied | None:
 
 
 class LiveContainers:
-    """What is known of the containers that run. They are asked for by id, files by the name of their container."""
+    """Registry of the running containers. Containers are looked up by ID, and their files by container name."""
 
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node
@@ -282,54 +309,60 @@ class LiveContainers:
         self.apparmor = AppArmor(node.directory)
 
     def live(self, id: str) -> Live | None:
-        """A container that runs, or None."""
+        """Return the handle of a running container, or None if it is not running."""
         return self._live.get(id)
 
     def all(self) -> dict[str, Live]:
-        """All that run, by id."""
+        """Return the handles of all running containers, by ID."""
         return dict(self._live)
 
     def bridged(self) -> Iterator[tuple[str, Nic]]:
-        """The name of each container that runs, with each of its interfaces that is in a bridge."""
+        """Yield (container name, NIC) for each bridged NIC of each running container."""
         return ((live.running.name, nic) for live in self._live.values() for nic in live.bridged)
 
     def _disks(self) -> Iterator[tuple[str, str, list[Mapping[str, str]]]]:
-        """(id, name, entries of the devices in it) of each container that runs."""
+        """Yield (ID, name, configurations of the attached devices) for each running container."""
         for id, live in self._live.items():
             yield id, live.running.name, [plugged.entry for plugged in live.plugged.values()]
 
     def state(self, id: str) -> str:
-        """How a container is, by its processes."""
+        """Return a container's actual state on this host: stopped, running or frozen."""
         live = self._live.get(id)
         if live is None or not live.running.alive:
             return STOPPED
         return FROZEN if live.is_frozen else RUNNING
 
     def paths(self, name: str) -> Paths:
-        """The files of a container."""
+        """Return the paths of a container's logs and runtime files."""
         return Paths(self._node.directory, name)
 
     async def unconfine(self, name: str) -> None:
-        """Unloads the AppArmor profile of a container that has ended. A failure is logged."""
+        """Unload the AppArmor profile of a stopped container. A failure is logged."""
         try:
             await trio.to_thread.run_sync(self.apparmor.unload, name)
         except OSError as error:
-            logger.error("AppArmor profile not unloaded", container=name, error=error.strerror)
+            logger.error("failed to unload AppArmor profile", container=name, error=error.strerror)
 
     def forget(self, name: str) -> None:
-        """Removes what only a container that exists has; logs stay until they expire, or another gets the name."""
+        """Remove a container's device directory and AppArmor profile. Its logs stay until they expire or the name is
+        reused.
+        """
         self.paths(name).remove()
         self.apparmor.remove(name)
 
     def rename(self, old: str, new: str) -> None:
-        """Moves the logs of a container to another name."""
+        """Move a container's logs to its new name, and remove the AppArmor profile of the old name."""
         self.paths(old).rename(self.paths(new))
         self.apparmor.remove(old)
 
     def rootfs(self, found: Expanded) -> Path:
-        """The root file system in it. DriverError unless it is a directory itself."""
+        """Return the path of a container's rootfs.
+
+        Raises:
+            DriverError: The rootfs is not a real directory.
+        """
         return self._storage.root(found.container.pool, found.name)
 
     async def disk_usage(self, found: Expanded) -> int | None:
-        """Bytes that a container's volume takes, where the driver of its pool can tell."""
+        """Return the disk usage of a container's volume in bytes, or None if the storage driver cannot report it."""
         return await self._storage.usage(found.container)

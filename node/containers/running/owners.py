@@ -1,8 +1,8 @@
-"""The owners of files that a container has on the disk: what is there is what its start wants, shifted once or never.
-Its root file system is one such tree, each custom volume that it uses another (spec/storage.md 5, "Attach").
+"""Shift the UID/GID ownership of root and custom volumes to match the ID map of the container that uses them.
 
-Owns when files are shifted, to the end though daemons fall meanwhile, the record of what is on the disk, and who must
-wait for whom; refuses to change files itself (`drivers/host/shift.py` does), and to mount anything."""
+The on-disk ID map is recorded in the database, so that files are never shifted twice. A shift that a daemon crash
+interrupted is always completed.
+"""
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -31,12 +31,17 @@ from lxdnode.node.storage.storage import Storage
 from lxdnode.node.store.documents import Draft
 
 Users = Callable[[], Iterable[tuple[str, str, Iterable[Mapping[str, str]]]]]
-"""Gives (id, name, entries of its devices) of each container that runs."""
+"""Callable that yields (ID, name, device configurations) for each running container."""
 
 
 class Shift(msgspec.Struct):
-    """A note of a shift that was begun, by the id of its tree: both maps as documents have them. `read_only`: the
-    numbers of the subvolumes in it that are writable only for the shift."""
+    """Intent record for a UID/GID shift in progress, keyed by container or volume ID.
+
+    Attributes:
+        old: Previous ID map, encoded as in the database.
+        new: Target ID map, in the same encoding.
+        read_only: IDs of the read-only subvolumes that were made writable for the shift.
+    """
 
     old: str
     new: str
@@ -44,8 +49,11 @@ class Shift(msgspec.Struct):
 
 
 class Shifts:
-    """Shifts of one kind of tree, each with an id. `record(draft, id, map)` writes by which map its files are shifted.
-    Methods raise NodeError or DriverError."""
+    """Crash-safe UID/GID shifts for one kind of volume. Methods raise NodeError or DriverError.
+
+    Args:
+        record: Transaction function that stores the on-disk ID map. It receives the transaction, the ID and the map.
+    """
 
     def __init__(self, node: Node, kind: str, record: Callable[[Draft, str, str], None]) -> None:
         self._node = node
@@ -53,15 +61,15 @@ class Shifts:
         self._record = record
 
     def begun(self) -> list[str]:
-        """The ids of the trees whose shift a daemon of before has begun."""
+        """Return the IDs of the volumes that have an unfinished shift."""
         return self._node.notes.names(self._kind)
 
     def forget(self, id: str) -> None:
-        """The files have gone, or are others now: no shift of theirs is to be finished."""
+        """Discard a volume's shift intent, because the shift is complete or the files were deleted or replaced."""
         self._node.notes.delete(self._kind, id)
 
     async def current(self, id: str, path: Path, recorded: IdMap) -> IdMap:
-        """The map by which files are shifted: the recorded one, unless a shift was broken off, which is ended first."""
+        """Return a volume's on-disk ID map, first completing any interrupted shift."""
         begun = self._node.notes.get(self._kind, id, Shift)
         if begun is None:
             return recorded
@@ -69,10 +77,16 @@ class Shifts:
         return decode(begun.new)
 
     async def shift(self, id: str, path: Path, recorded: Callable[[], IdMap], new: IdMap) -> None:
-        """Shifts files by way of the empty map: only so can be told what a shift that broke off has done. Unavailable
-        without a majority: old documents may lack the last shift, and the files would be shifted twice."""
+        """Shift a volume's files to a new ID map.
+
+        The files are unshifted first, because only then can the progress of an interrupted shift be determined.
+
+        Raises:
+            Unavailable: There is no quorum. A stale database may lack the last shift, and the files would be shifted
+                twice.
+        """
         if await self._node.store.barrier() is not None:
-            raise Unavailable("The owners of files have to be changed first, which needs a majority of the cluster")
+            raise Unavailable("The UID/GID ownership of the files must be shifted first, which requires cluster quorum")
         old = await self.current(id, path, recorded())
         for before, after in ((old, ()), ((), new)) if old != new else ():
             if before != after:
@@ -86,19 +100,21 @@ class Shifts:
         try:
             await trio.to_thread.run_sync(partial(shift, path, old, new, resumed=begun is not None))
         except OSError as error:
-            raise DriverError(f"The owners of the files in {path} cannot be changed: {error.strerror}") from error
+            raise DriverError(
+                f"Failed to shift the UID/GID ownership of the files in {path}: {error.strerror}"
+            ) from error
         await trio.to_thread.run_sync(nesting.set_read_only, path, read_only, True)
         await tree.sync(path)
         await self._node.store.transact(
             lambda draft: self._record(draft, id, encode(new)),
             author=f"member:{self._node.member}",
-            request="shift owners",
+            request="shift file ownership",
         )
         self.forget(id)
 
 
 class RootOwners:
-    """Those of containers' root file systems, by the id of the container. Methods raise DriverError or NodeError."""
+    """Shifts the ownership of container root file systems, by container ID. Methods raise DriverError or NodeError."""
 
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node
@@ -107,10 +123,14 @@ class RootOwners:
         self.forget = self._shifts.forget
 
     async def prepare(self, found: Expanded, rootfs: Path) -> tuple[bool, str]:
-        """Sees to it that the owners are right for a start: (whether the kernel maps them, what is on disk).
+        """Prepare the file ownership of a rootfs for a start.
 
-        Where the kernel can, nothing is ever shifted, and the map of the disk stays the empty one; else the files are
-        shifted from the map that is recorded to the one that is wanted."""
+        An unshifted rootfs stays unshifted if the kernel supports ID-mapped mounts for it. Otherwise the files are
+        shifted from the recorded map to the container's map.
+
+        Returns:
+            Whether to use an ID-mapped mount, and the encoded on-disk ID map.
+        """
         old = await self._shifts.current(found.id, rootfs, _of_root(found))
         new = found.idmap
         if not old and (not new or await trio.to_thread.run_sync(can_map, rootfs)):
@@ -120,7 +140,7 @@ class RootOwners:
         return False, encode(new)
 
     async def finish(self) -> None:
-        """Ends the shifts that a daemon of before has begun: copies and images are made of what is recorded."""
+        """Complete interrupted rootfs shifts, because copies and images rely on the recorded ID map."""
         for id in self._shifts.begun():
             with left_work(container=id):
                 try:
@@ -136,9 +156,11 @@ def _of_root(found: Expanded) -> IdMap:
 
 
 class VolumeOwners:
-    """Those of custom volumes, by id. Their files are shifted to the map of who uses them, as in LXD. With
-    `security.shifted` the kernel maps them where it can, and any containers share a volume. Methods raise DriverError
-    or NodeError."""
+    """Shifts the ownership of custom volumes to the ID map of the container that uses them, as LXD does.
+
+    With `security.shifted`, an ID-mapped mount is used where possible, so that any containers can share the volume.
+    Methods raise DriverError or NodeError.
+    """
 
     def __init__(self, node: Node, pools: Pools, users: Users) -> None:
         self._node = node
@@ -146,12 +168,17 @@ class VolumeOwners:
         self._shifts = Shifts(node, volume_snapshots.SHIFTS, volume_rules.note_map)
         self._users = users
         self._starting: list[tuple[str, str]] = []
-        """(container, volume) for the volumes with which containers are about to run."""
+        """(container ID, volume ID) for each volume that a container is about to use."""
 
     @asynccontextmanager
     async def fitted(self, container: str, disks: Iterable[Mapping[str, str]], idmap: IdMap) -> AsyncIterator[None]:
-        """Gives the volumes among some disks the owners that a container with this map needs, and keeps them so for the
-        block, at the end of which it runs with them. DriverError while another one uses them by another map."""
+        """Shift the custom volumes among `disks` to a container's ID map, and mark them as in use during the block.
+
+        The container must be running with the volumes by the end of the block.
+
+        Raises:
+            DriverError: Another container is using one of the volumes with a different ID map.
+        """
         async with AsyncExitStack() as stack:
             for id in sorted(self._volumes(disks)):
                 async with self._node.locks.hold(f"owners:{id}", "use"):
@@ -164,7 +191,7 @@ class VolumeOwners:
             yield
 
     def check_idle(self, id: str) -> None:
-        """NodeError while a container runs with a volume, or is about to."""
+        """Raise NodeError if a running or starting container uses a custom volume."""
         if names := ", ".join(sorted(self._using(id).values())):
             raise NodeError(
                 f"Cannot restore custom volume used by running instances: stop {names}, or detach "
@@ -172,35 +199,43 @@ class VolumeOwners:
             )
 
     def _using(self, id: str) -> dict[str, str]:
-        """Id -> name of the containers that run with a volume, or are about to."""
+        """Return the names, by ID, of the running or starting containers that use a volume."""
         view = self._node.store.view()
         starting = {one: view.get(CONTAINERS, one) for one, volume in self._starting if volume == id}
         running = {one: name for one, name, disks in self._users() if id in self._volumes(disks)}
         return {one: record.name for one, record in starting.items() if record} | running
 
     def _volumes(self, disks: Iterable[Mapping[str, str]]) -> set[str]:
-        """The volumes among some disks that are on this member."""
+        """Return the IDs of this member's custom volumes that the given disk devices refer to."""
         view, member = self._node.store.view(), self._node.member
         named = [disk for disk in disks if disk.get("type") == "disk" and disk.get("pool") and disk.get("source")]
         return {id for disk in named if (id := volume_rules.find(view, disk, member)) is not None}
 
     def _find(self, id: str) -> tuple[Volume, Path]:
-        """A volume of this member and where it is. NotFound."""
+        """Return the record and path of a custom volume on this member.
+
+        Raises:
+            NotFound: This member has no such volume.
+        """
         pool, volume = volume_rules.locate_own(self._node.store.view(), id, self._node.member)
         return volume, self._pools.driver(pool).path(on_host(volume))
 
     async def _fit(self, container: str, id: str, wanted: IdMap) -> None:
         volume, path = self._find(id)
         if volume_snapshots.is_being_restored(self._node.notes, id):
-            raise DriverError(f'Storage volume "{volume.name}" is being restored: try again after that')
+            raise DriverError(
+                f'Storage volume "{volume.name}" is being restored: try again when the restore has finished'
+            )
         if self._node.locks.holder(id) == volume_copies.MOVE:
-            raise DriverError(f'Storage volume "{volume.name}" is being moved: try again after that')
+            raise DriverError(f'Storage volume "{volume.name}" is being moved: try again when the move has finished')
         if is_same(_of_volume(volume), wanted) and id not in self._shifts.begun():
             return
         self._check_unused(container, id, volume)
-        # Who copies the files takes them as they are recorded, and may take long.
+        # A copy relies on the recorded ID map and may take a long time.
         if work := self._node.locks.holder(id):
-            raise DriverError(f'Storage volume "{volume.name}" is busy ({work}): try again when that has ended')
+            raise DriverError(
+                f'Storage volume "{volume.name}" is busy ({work}): try again when that operation has finished'
+            )
         async with self._node.locks.hold(id, "shift owners"):
             await self._shifts.shift(id, path, lambda: _of_volume(self._find(id)[0]), wanted)
 
@@ -215,7 +250,7 @@ class VolumeOwners:
                 )
 
     async def finish(self) -> None:
-        """Ends the shifts that a daemon of before has begun: copies are made of what is recorded."""
+        """Complete interrupted shifts of custom volumes, because copies rely on the recorded ID map."""
         for id in self._shifts.begun():
             with left_work(volume=id):
                 try:

@@ -1,7 +1,8 @@
-"""The rules of the control group by which a running container may open device nodes.
+"""Maintain the device cgroup allowlist of a running container.
 
-Owns which ones are in force: those of devices that the documents want, and that have not left the host, whose next
-device gets the same numbers. Refuses to mount, and to wait for `Live.lock`: root inside can hold up both."""
+A rule is granted only while the device is configured and still exists on the host, because the next host device can get
+the same numbers. This code never mounts or waits for `Live.lock`, since container root can block both.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -19,11 +20,15 @@ from lxdnode.node.containers.running.plugged import Plugged
 
 logger = structlog.get_logger(__name__)
 _PAUSE = 5.0
-"""Seconds before liblxc is asked again."""
+"""Seconds between attempts to set a rule through liblxc."""
 
 
 class Permits:
-    """Those of one container. `plugged`: its devices, as others change them."""
+    """Device cgroup rules of one running container.
+
+    Args:
+        plugged: The container's attached devices. Other code keeps this mapping up to date.
+    """
 
     def __init__(self, running: Running, plugged: Mapping[str, Plugged]) -> None:
         self._running = running
@@ -32,23 +37,23 @@ class Permits:
         self._coming: dict[str, Plugged] = {}
         self._granted = {part.rule for _, part in self._rules()}
         self._doubted: set[str] = set()
-        """Those about which liblxc was asked and has not answered: it may have done it all the same."""
+        """Rules in an unknown state: liblxc did not respond, but may have applied the change."""
         self._lock = trio.Lock()
         self._due = trio.Event()
 
     def want(self, devices: Devices) -> None:
-        """Notes the devices that the documents give the container now. `keep` sets the rules soon."""
+        """Set the container's configured devices. The rules are updated in the background."""
         self._devices = devices
         if self._granted != self._wanted():
             self.look_again()
 
     def look_again(self) -> None:
-        """Something has come or gone on the host, or the container has ended."""
+        """Wake the background task, because a host device appeared or disappeared or the container exited."""
         self._due.set()
 
     @contextmanager
     def plugging(self, name: str, entry: Mapping[str, str]) -> Iterator[None]:
-        """A device counts as one with an entry during a block in which it has none."""
+        """Treat a device as having the configuration `entry` while it is being attached and has none recorded."""
         self._coming = {name: Plugged(dict(entry), [])}
         try:
             yield
@@ -56,8 +61,11 @@ class Permits:
             self._coming = {}
 
     async def settle(self, runtime: Runtime) -> None:
-        """Takes back the rules that the container is not to have, and gives it those that it lacks. DriverError: `keep`
-        goes on with it."""
+        """Revoke the device rules that the container must not have, and grant the missing ones.
+
+        Raises:
+            DriverError: A rule could not be set. The background task keeps retrying.
+        """
         try:
             await self._set(runtime, set())
         except BaseException:
@@ -65,20 +73,24 @@ class Permits:
             raise
 
     async def keep(self, runtime: Runtime) -> None:
-        """Does the same whenever it is due, until the container has ended. It insists: nothing tells twice that a
-        device has left."""
+        """Update the device rules whenever woken, until the container exits.
+
+        Failures are retried indefinitely, because the removal of a device is signalled only once.
+        """
         while self._running.alive:
             await self._due.wait()
             self._due = trio.Event()
             try:
                 await self._set(runtime, self._doubted)
             except DriverError as error:
-                logger.warning("rules for devices not set yet", container=self._running.name, error=str(error))
+                logger.warning(
+                    "failed to set device cgroup rules, will retry", container=self._running.name, error=str(error)
+                )
                 await trio.sleep(_PAUSE)
                 self.look_again()
 
     async def _set(self, runtime: Runtime, again: set[str]) -> None:
-        """`again`: rules that are given or taken back whatever is noted of them."""
+        """Write the device rules that differ from the desired ones, plus those in `again` regardless of their state."""
         if self._granted == self._wanted() and not again and not self._lock.locked():
             return
         async with self._lock:

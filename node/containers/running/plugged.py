@@ -1,6 +1,4 @@
-"""The devices that are in a running container, and the note of them for the next daemon.
-
-Owns whether one can stay as it is; refuses to put any in or to take it out (`plugging.py` does)."""
+"""Track the devices attached to a running container, and persist them across daemon restarts."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,14 +11,16 @@ from lxdnode.drivers.devices.registry import DEVICE_TYPES
 
 
 class Plugged(msgspec.Struct, frozen=True):
-    """A device that is in a container: its entry, and what it is there. One without an entry is being plugged: some of
-    its parts may be there."""
+    """A device attached to a running container: its configuration and its parts, such as mounts and NICs.
+
+    An empty `entry` means that the device is being attached and only some of its parts may exist.
+    """
 
     entry: dict[str, str]
     parts: list[Part]
 
     def stays(self, new: Mapping[str, str]) -> bool:
-        """Whether it stays in the container with another entry, and is at most changed in place."""
+        """Return whether the device can stay attached with a new configuration, at most being updated in place."""
         old = self.entry
         if not new or new["type"] != old.get("type"):
             return False
@@ -31,15 +31,17 @@ class Plugged(msgspec.Struct, frozen=True):
 
 
 def save_plugged(file: Path, plugged: Mapping[str, Plugged]) -> None:
-    """Notes which devices are in a container, for the daemon that finds it running. Not synced: a power cut ends the
-    container as well."""
+    """Save a container's attached devices for the next daemon process.
+
+    The file is not synced, because a power loss also stops the container.
+    """
     temporary = file.with_name(file.name + ".new")
     temporary.write_bytes(msgspec.json.encode(plugged, enc_hook=str))
     temporary.rename(file)
 
 
 def load_plugged(file: Path) -> dict[str, Plugged]:
-    """What `save_plugged` noted; nothing when there is no note, or an empty one, which a power cut leaves."""
+    """Load a container's saved attached devices. A missing file, or one emptied by a power loss, yields no devices."""
     try:
         data = file.read_bytes() or b"{}"
     except FileNotFoundError:

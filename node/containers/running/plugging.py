@@ -1,7 +1,8 @@
-"""The devices of running containers: what they are made of at a start, and how they come and go while it runs.
+"""Set up container devices at start, and hotplug them while the container runs.
 
-Owns the order and the comparison of what is in a container with what its documents want; refuses to know any type of
-device (drivers/devices does) and to hold locks of operations."""
+This module compares the attached devices with the configured ones and orders the changes. Code for specific device
+types is in the device drivers.
+"""
 
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -36,16 +37,22 @@ from lxdnode.node.storage.storage import Storage
 logger = structlog.get_logger(__name__)
 Fitted = Callable[[str, Iterable[Mapping[str, str]], IdMap], AbstractAsyncContextManager[None]]
 _PAUSE = 0.5
-"""Seconds before the process of a proxy that died at once is started again."""
+"""Seconds to wait before restarting a proxy process that died immediately."""
 
 
 class Plugging:
-    """Puts devices into containers of this member and takes them out."""
+    """Attaches devices to this member's containers and detaches them."""
 
     def __init__(
         self, directory: Path, storage: Storage, runtime: Runtime, nursery: trio.Nursery, fitted: Fitted
     ) -> None:
-        """`directory` is the member's; proxies are looked after in `nursery`. `fitted`: see `Runner`."""
+        """Initialize the device manager.
+
+        Args:
+            directory: The member's state directory.
+            nursery: Nursery for the tasks that supervise proxy processes.
+            fitted: Context manager that shifts custom volumes to a container's ID map.
+        """
         self._fitted = fitted
         self._directory = directory
         self._storage = storage
@@ -53,7 +60,10 @@ class Plugging:
         self._nursery = nursery
 
     def prepare(self, found: Expanded) -> dict[str, Plugged]:
-        """Makes what the host must have for the devices of a container that is about to start. Blocks. DriverError."""
+        """Create the host-side resources for the devices of a container that is about to start.
+
+        This call blocks and may raise DriverError.
+        """
         plugged: dict[str, Plugged] = {}
         for plug in self._plugs(found, bool(found.idmap)):
             plugged[plug.name] = Plugged(dict(plug.entry), _start(plug))
@@ -62,8 +72,13 @@ class Plugging:
         return plugged
 
     async def complete(self, found: Expanded, live: Live) -> None:
-        """Sets what LXC does not set at a start. DriverError; limits that cannot be set are no reason to stay down
-        (LXD's way), while a change of them fails."""
+        """Finish the device setup that LXC does not do at start, such as proxies and limits.
+
+        As in LXD, a limit that cannot be set does not fail a start, although it fails an update.
+
+        Raises:
+            DriverError: A proxy could not be started.
+        """
         await live.keep_network()
         for plug in self._plugs(found, False):
             if plug.name not in live.plugged:
@@ -78,10 +93,10 @@ class Plugging:
                         await trio.to_thread.run_sync(links.complete, part, live.running.init)
                 await DEVICE_TYPES[plug.entry["type"]].set(plug, parts, True)
             except DriverError as error:
-                logger.warning("limits not set", container=found.name, device=plug.name, error=str(error))
+                logger.warning("failed to set device limits", container=found.name, device=plug.name, error=str(error))
 
     async def take_up(self, live: Live) -> None:
-        """Goes on looking after the devices of a container that an earlier daemon has started."""
+        """Resume supervising the devices of a container that a previous daemon process started."""
         await live.keep_network()
         for name, plugged in live.plugged.items():
             for part in plugged.parts:
@@ -89,17 +104,20 @@ class Plugging:
                     self._nursery.start_soon(self._keep, live, name, part)
 
     async def bring(self, found: Expanded, live: Live) -> None:
-        """Brings the devices of a running container to what its documents want. DriverError: what could not be done is
-        as it was, and what was done before stays."""
+        """Attach, detach and update devices so that a running container matches its configuration.
+
+        Raises:
+            DriverError: A device change failed and was rolled back. Earlier changes are kept.
+        """
         pid = live.running.init.pid
-        is_mapped = await reach(live.running.init, has_map, pid)  # Not in the threads that wait for its mounts.
+        is_mapped = await reach(live.running.init, has_map, pid)  # Avoid the threads that may be blocked on its mounts.
         wanted = {plug.name: plug for plug in self._plugs(found, is_mapped)}
         try:
             await self._unplug_others(found, live, {name: plug.entry for name, plug in wanted.items()})
             for name, plug in wanted.items():
                 _check_not_ended(live)
                 if name not in live.plugged:
-                    # The map that is in force, which an update may have changed for the next start.
+                    # Use the current ID map. An update may have changed the one for the next start.
                     with _blamed(name):
                         idmap = await reach(pid, idmap_of, live.running.init) if plug.path else ()
                     async with self._fitted(found.id, [plug.entry], idmap):
@@ -113,19 +131,23 @@ class Plugging:
             live.note_plugged(self._paths(found).plugged)
 
     async def give_up(self, found: Expanded, live: Live) -> None:
-        """Takes out what it can of the devices that the documents do not want, after a change that has failed."""
+        """After a failed update, detach the devices that are no longer configured, as far as possible."""
         live.wanted = {name: entry for name, entry in live.wanted.items() if name in found.devices}
-        with suppress(DriverError):  # The change has its error.
+        with suppress(DriverError):  # The failed update already reports an error.
             await self._unplug_others(found, live, found.devices)
         live.note_plugged(self._paths(found).plugged)
 
     async def end(self, live: Live) -> None:
-        """Takes back what was in a container that has ended. An interface with a name of its own goes at once: the
-        kernel keeps it as long as a connection lingers, and the next start needs the name."""
+        """Clean up the devices of a container that has exited.
+
+        A veth with a configured `host_name` is deleted immediately. Otherwise the kernel keeps it while a connection
+        lingers, and the next start needs the name.
+        """
         namespace = "" if live.network is None else f"/proc/self/fd/{live.network}"
         for nic in (part for one in live.plugged.values() for part in one.parts if isinstance(part, Nic)):
-            if nic.type == "phys" and not nic.token:  # What liblxc has brought may have the name of one still inside.
-                with suppress(DriverError):  # It is tried again below, and told then.
+            # A NIC that liblxc returned may have the same name as one still in the namespace.
+            if nic.type == "phys" and not nic.token:
+                with suppress(DriverError):  # This is retried below, and a failure is logged there.
                     await trio.to_thread.run_sync(links.restore, nic)
         for one in live.plugged.values():
             for part in (part for part in one.parts if isinstance(part, Nic)):
@@ -136,14 +158,15 @@ class Plugging:
         await trio.to_thread.run_sync(self.clean, live.running.name)
 
     def clean(self, name: str) -> None:
-        """Removes what the host kept for the devices of a container that has ended. Blocks."""
+        """Remove the host-side device resources of a stopped container. This call blocks."""
         paths = Paths(self._directory, name)
         stage.clear(paths.stage)
         plugged = load_plugged(paths.plugged).values()
         for entry, part in ((one.entry, part) for one in plugged for part in one.parts if isinstance(part, Nic)):
-            # Before its filter goes: liblxc removes only its own. A chosen name may be another's by now.
+            # Delete the veth before its filter: liblxc deletes only those it created. A configured name may have been
+            # reused.
             if part.type == "veth" and not entry.get("host_name") and links.exists(part.host_name):
-                with suppress(DriverError):  # It has just gone with its network.
+                with suppress(DriverError):  # It has just disappeared with its network namespace.
                     links.remove(part.host_name)
             with _survived(name):
                 links.restore(part)
@@ -151,8 +174,11 @@ class Plugging:
         paths.forget_run()
 
     def clean_all(self, running: Collection[str]) -> set[str]:
-        """The same for every container but those named: a daemon of before may have been killed in between. Returns the
-        names of those that it was starting. Blocks."""
+        """Remove device resources left by a daemon crash, for all containers not named in `running`. This call blocks.
+
+        Returns:
+            The names of the containers whose start was interrupted.
+        """
         folder, begun = self._directory / "devices", set[str]()
         for path in folder.iterdir() if folder.is_dir() else ():
             if path.name not in running:
@@ -160,10 +186,10 @@ class Plugging:
                 try:
                     if paths.starting.exists():
                         begun.add(path.name)
-                    checkpoint.give_up(paths.logs)  # Processes that come back for nobody.
+                    checkpoint.give_up(paths.logs)  # Abort a CRIU restore that nothing waits for any more.
                     self.clean(path.name)
-                except Exception as error:  # One of them must not keep the daemon from starting.
-                    logger.error("devices not taken back", container=path.name, exc_info=error)
+                except Exception as error:  # One container must not prevent the daemon from starting.
+                    logger.error("failed to clean up container devices", container=path.name, exc_info=error)
         return begun
 
     async def _plug(self, found: Expanded, live: Live, plug: Plug) -> None:
@@ -185,13 +211,16 @@ class Plugging:
         live.guest.tell_device("added", plug.name, plug.entry)
 
     def _note(self, found: Expanded, live: Live, name: str, plugged: Plugged) -> None:
-        """What is about to come: a daemon that falls meanwhile leaves its successor what to take away."""
+        """Save a device's parts before adding them, so that the next daemon process can remove them after a crash."""
         _check_not_ended(live)
         live.plugged[name] = plugged
         live.note_plugged(self._paths(found).plugged)
 
     async def _unplug_others(self, found: Expanded, live: Live, wanted: Mapping[str, Device]) -> None:
-        """Takes out all that does not stay. Root inside can make one fail: its DriverError comes after the rest."""
+        """Detach all devices that cannot stay attached.
+
+        Container root can make a detach fail, so the first DriverError is raised only after all devices were tried.
+        """
         failures: list[DriverError] = []
         for name, plugged in list(live.plugged.items()):
             if name not in RESERVED and not plugged.stays(wanted.get(name, {})):
@@ -208,7 +237,10 @@ class Plugging:
         live.guest.tell_device("removed", name, entry)
 
     async def _take_out(self, found: Expanded, live: Live, name: str) -> None:
-        """Removes what there is of a device. One without rules does not wait for liblxc, which others can hold up."""
+        """Remove all existing parts of a device.
+
+        A device without cgroup rules does not wait for liblxc, which other processes can block.
+        """
         has_rules = any(isinstance(part, configure.Access) for part in live.plugged[name].parts)
         if has_rules:
             await live.permits.settle(self._runtime)
@@ -218,11 +250,11 @@ class Plugging:
         _check_not_ended(live)
         await trio.to_thread.run_sync(leftovers.remove, self._paths(found).devices, name)
         del live.plugged[name]
-        if has_rules:  # The documents may still want it, and give its path to another.
+        if has_rules:  # The device may still be configured, with its path now assigned to another device.
             await live.permits.settle(self._runtime)
 
     async def _change(self, live: Live, plug: Plug) -> None:
-        """Changes in place what can be. DriverError: it is as it was."""
+        """Update an attached device in place. On DriverError, the previous settings are restored."""
         plugged, kind = live.plugged[plug.name], DEVICE_TYPES[plug.entry["type"]]
         try:
             await kind.set(plug, plugged.parts, False)
@@ -233,7 +265,7 @@ class Plugging:
         live.guest.tell_device("updated", plug.name, plug.entry)
 
     async def _follow(self, found: Expanded, live: Live, plug: Plug) -> None:
-        """Adds what has come to match on the host, and takes out what has gone from there."""
+        """For a device that matches many host nodes, attach the new matches and detach those that have disappeared."""
         plugged, parts = live.plugged[plug.name], await trio.to_thread.run_sync(_start, plug)
         for part in [part for part in plugged.parts if part not in parts]:
             await self._remove(live, plug.name, part)
@@ -249,7 +281,7 @@ class Plugging:
             live.plugged[plug.name] = plugged
 
     async def _bring_socket(self, found: Expanded, live: Live) -> None:
-        """/dev/lxd comes and goes with security.devlxd."""
+        """Mount or unmount /dev/lxd according to `security.devlxd`."""
         wanted = not is_false(found.config.get("security.devlxd"))
         if DEVLXD in live.plugged and not (wanted and live.plugged[DEVLXD].entry):
             await self._remove(live, DEVLXD, live.plugged[DEVLXD].parts[0])
@@ -262,7 +294,7 @@ class Plugging:
 
     def _socket(self, found: Expanded) -> Plugged:
         directory = self._paths(found).devlxd
-        directory.mkdir(mode=0o755, exist_ok=True)  # `live.listen` puts the socket into it.
+        directory.mkdir(mode=0o755, exist_ok=True)  # The devlxd socket is created in this directory.
         return Plugged({"type": "devlxd"}, [Mount(directory, DEVLXD, ("bind", "ro"), owns_target=True, locked=True)])
 
     async def _add(self, live: Live, name: str, part: Part) -> None:
@@ -281,7 +313,8 @@ class Plugging:
 
     async def _remove(self, live: Live, name: str, part: Part) -> None:
         init = live.running.init
-        if isinstance(part, Mount) and part.owns_target and name != DEVLXD:  # A node, which its rule has closed.
+        # A device node. Revoking its cgroup rule has already cut off access.
+        if isinstance(part, Mount) and part.owns_target and name != DEVLXD:
             with _survived(live.running.name, "a device node"):
                 await mounts.detach(init, part)
         elif isinstance(part, Mount):
@@ -301,7 +334,7 @@ class Plugging:
         self._nursery.start_soon(self._keep, live, name, part)
 
     async def _keep(self, live: Live, name: str, part: Forward) -> None:
-        """Starts the process of a proxy again when it has died, as long as the container has the device."""
+        """Restart a proxy process whenever it dies, for as long as the device is attached."""
         while True:
             process = forwarding.find(part.file)
             if process is not None:
@@ -310,19 +343,25 @@ class Plugging:
                 if not live.running.alive or name not in live.plugged or part not in live.plugged[name].parts:
                     return
                 if forwarding.find(part.file) is None:
-                    words = "the process of a proxy has died and is started again"
+                    words = "proxy process died, restarting it"
                     logger.warning(words, container=live.running.name, device=name)
                     try:
                         await forwarding.start(part, live.running.init)
                     except DriverError as error:
                         logger.warning(
-                            "a proxy does not start", container=live.running.name, device=name, error=str(error)
+                            "failed to restart proxy process",
+                            container=live.running.name,
+                            device=name,
+                            error=str(error),
                         )
             await trio.sleep(_PAUSE)
 
     def _plugs(self, found: Expanded, is_mapped: bool) -> Iterator[Plug]:
-        """The devices that are to be there, by type, disks by path, then by name. Of nodes with one path the first:
-        with another one mounted over it, neither could go alone."""
+        """Yield the devices to attach, sorted by type, then by path for disks, then by name.
+
+        Of several device nodes with the same path, only the first is used: stacked mounts could not be removed
+        individually.
+        """
         paths, pools, nodes = self._paths(found), self._directory / POOLS, set[str]()
         idmap = found.idmap if is_mapped else ()
         for name, entry in sorted(found.effective_devices.items(), key=_order):
@@ -337,7 +376,10 @@ class Plugging:
             yield Plug(name, entry, kept, paths.devices, idmap, volume, shifted, nvidia, pools)
 
     def _volume(self, name: str, entry: Mapping[str, str], is_mapped: bool) -> tuple[Path | None, bool]:
-        """Where the volume of a disk is, and whether the kernel maps its owners; no place for other devices."""
+        """Return the path of a disk device's custom volume and whether to use an ID-mapped mount.
+
+        The path is None for other devices.
+        """
         if entry["type"] != "disk" or not entry.get("pool"):
             return None, False
         try:
@@ -351,24 +393,26 @@ class Plugging:
 
 
 def _check_not_ended(live: Live) -> None:
-    """DriverError for work that has outlasted a container: what the host keeps under its name may be its next run's."""
+    """Raise DriverError if a container has exited, because its host resources may now belong to its next run."""
     if live.ended.is_set():
-        raise DriverError(f"Container {live.running.name} has ended while its devices were changed")
+        raise DriverError(f"Container {live.running.name} stopped while its devices were being updated")
 
 
 @contextmanager
 def _survived(container: str, what: str = "an interface") -> Iterator[None]:
-    """Root inside can keep an interface or a node from being taken back. The other devices go all the same."""
+    """Log and suppress a failure to detach a NIC or device node, which container root can cause."""
     try:
         yield
     except (DriverError, OSError) as error:
-        logger.warning(f"{what} has not been taken back", container=container, error=str(error))
+        logger.warning(f"failed to detach {what}", container=container, error=str(error))
 
 
 @contextmanager
 def _blamed(name: str) -> Iterator[None]:
-    """What the host refuses without words of ours, or a value that its interfaces cannot hold, is the device's failure:
-    whatever LXD lets a client set must end as an error of that device, not of who plugs it."""
+    """Convert OS errors and out-of-range values into a DriverError that names the device.
+
+    Any value that LXD lets a client set must fail as an error of that device, not as an internal error.
+    """
     try:
         yield
     except (OSError, ValueError, OverflowError, struct.error) as error:
@@ -382,7 +426,7 @@ def _start(plug: Plug) -> list[Part]:
 
 
 def for_lxc(plugged: Mapping[str, Plugged]) -> list[configure.Part]:
-    """What LXC makes at a start; the rest follows it (`Plugging.complete`)."""
+    """Return the device parts that LXC sets up at start. Proxies are started afterwards."""
     return [part for one in plugged.values() for part in one.parts if not isinstance(part, Forward)]
 
 

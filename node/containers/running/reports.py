@@ -1,6 +1,8 @@
-"""How the containers of this member are, written into the documents: at once, or when there is a quorum again.
+"""Write the state of this member's containers to the database.
 
-Owns the order of reports, the notes of those that wait, and how a later one follows them."""
+Without quorum, a status report is saved locally, merged with later reports and committed when quorum returns. Reports
+for one container are committed in order.
+"""
 
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -22,11 +24,11 @@ from lxdnode.node.store.documents import Draft
 T = TypeVar("T")
 logger = structlog.get_logger(__name__)
 _RETRY = 2.0
-"""Seconds between two tries to report a state while there is no quorum."""
+"""Seconds between attempts to commit a status report while there is no quorum."""
 _MOST_EVENTS = 100
-"""Of a report that waits, the newest: all of it must fit into one change."""
+"""Maximum number of events in a pending report, which must fit in one transaction. The newest are kept."""
 UNREPORTED = "unreported"
-"""The kind of the notes of reports that wait; their names are the ids of containers."""
+"""Kind of the local state files that hold pending status reports, keyed by container ID."""
 _POWER = "last_state__power"
 _DONE = {
     "container-started": "start",
@@ -35,12 +37,11 @@ _DONE = {
     "container-paused": "freeze",
     "container-resumed": "unfreeze",
 }
-"""What the history calls what has led to an event."""
+"""Action name to record in the history for each lifecycle event."""
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What the documents are to say of a container: its newest state, the events that led to it, and what else changed
-    (see `rules.transition`)."""
+    """A container status update: the latest state, the lifecycle events that led to it, and changed volatile keys."""
 
     state: str
     events: list[str] = []
@@ -51,7 +52,7 @@ class Report(msgspec.Struct, frozen=True):
     def followed_by(
         self, state: str, event: str, used_at: float | None, changed: Mapping[str, str | None], stateful: bool | None
     ) -> "Report":
-        """This, and what came after it."""
+        """Return this report merged with a later state change."""
         return Report(
             state,
             [*self.events, event][-_MOST_EVENTS:] if event else self.events,
@@ -61,19 +62,31 @@ class Report(msgspec.Struct, frozen=True):
         )
 
     def describe(self, name: str) -> str:
-        """What the history says of it. Without an event nobody has asked for it."""
+        """Describe this state change for the history.
+
+        Returns:
+            The action of the last lifecycle event, or "container NAME is STATE" if the change was not requested.
+        """
         if self.events and self.events[-1] in _DONE:
             return f"{_DONE[self.events[-1]]} container {name}"
         return f"container {name} is {self.state.lower()}"
 
     def write(self, draft: Draft, id: str) -> None:
-        """Into the documents. NotFound when the container is gone."""
+        """Write this report in a transaction.
+
+        Raises:
+            NotFound: The container no longer exists.
+        """
         for event in self.events or [""]:
             rules.transition(draft, id, self.state, event, used_at=self.used_at, stateful=self.stateful, **self.changed)
 
 
 class Reports:
-    """`state(id)` says how a container is now."""
+    """Commits container status reports, and queues them while there is no quorum.
+
+    Args:
+        state: Returns a container's actual state, given its ID.
+    """
 
     def __init__(self, node: Node, state: Callable[[str], str]) -> None:
         self._node = node
@@ -82,15 +95,19 @@ class Reports:
         self._nursery: trio.Nursery
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Reports that have to wait do so in tasks of `nursery`."""
+        """Set the nursery in which pending reports are retried."""
         self._nursery = nursery
 
     def resume(self, gone: Iterable[str]) -> None:
-        """Has reported what a daemon of before could not, once it is known what runs; `gone`: the containers that have
-        stopped while no daemon looked."""
+        """Commit the reports left by a previous daemon process. Call this once the running containers are known.
+
+        Args:
+            gone: IDs of the containers that stopped while the daemon was down.
+        """
         for id in self._missing:
             self._nursery.start_soon(self._follow_up, id)
-        for id, one in self._node.store.view().all(CONTAINERS):  # All: the documents may lack its start as well.
+        # Check every container: its start may be missing from the database too.
+        for id, one in self._node.store.view().all(CONTAINERS):
             if one.member == self._node.member and self._state(id) == STOPPED and self._paths(id).kept_down:
                 known = self._missing.get(id) or Report(STOPPED)
                 self.note(id, known.followed_by(STOPPED, "", None, {_POWER: "STOPPED"}, known.stateful))
@@ -99,23 +116,26 @@ class Reports:
                 self._nursery.start_soon(self.tell_gone, id)
 
     async def tell_gone(self, id: str) -> None:
-        """Unless it has been started again. `last_state.power` stays, so that it starts with the daemon."""
+        """Record a container as stopped, unless it is running again.
+
+        `volatile.last_state.power` is left unchanged, so the container is still autostarted.
+        """
         async with self._node.locks.hold(f"report:{id}", "report"):
             if self._state(id) != STOPPED:
                 return
             try:
                 await self._commit(id, Report(STOPPED))
             except NodeError as error:
-                logger.warning("state not reported yet", container=self.name(id), why=str(error))
+                logger.warning("failed to record container state, will retry", container=self.name(id), why=str(error))
                 self.note(id, Report(STOPPED))
 
     def name(self, id: str) -> str:
-        """The name of a container, for people; its id when it has gone."""
+        """Return a container's name for use in messages, or its ID if it no longer exists."""
         found = self._node.store.view().get(CONTAINERS, id)
         return found.name if found else id
 
     async def transact(self, request: str, rule: Callable[[Draft], T]) -> T:
-        """Commits a change in the name of who asks now, or of this member. NodeError."""
+        """Commit a transaction on behalf of the current requestor, or of this member if there is none."""
         author = asking.get() or f"member:{self._node.member}"
         return await self._node.store.transact(rule, author=author, request=request)
 
@@ -129,34 +149,43 @@ class Reports:
         power: str = "",
         stateful: bool = False,
     ) -> None:
-        """Commits how a container is now. While there is no quorum the host is right and the report follows later.
+        """Record a container's new state in the database. Without quorum, the report is queued.
 
-        `power`: `last_state.power`, which says whether it starts with the daemon, if not by the state. `stateful`: the
-        state of its processes is kept."""
+        Args:
+            power: Value for `volatile.last_state.power`, which controls autostart. By default it follows `state`.
+            stateful: The stopped container has a checkpoint.
+        """
         now = time.time() if started else None
         power = power or ("STOPPED" if state == STOPPED else "RUNNING")
         extra: dict[str, str | None] = {_POWER: power}
         if started:
             extra["apply_template"] = None
-        async with self._node.locks.hold(f"report:{id}", "report"):  # Else an older one could come to an end last.
+        # Otherwise an older report could be committed last.
+        async with self._node.locks.hold(f"report:{id}", "report"):
             known = self._missing.get(id) or Report(state)
             report = known.followed_by(state, event, now, extra, stateful)
             try:
                 await self._commit(id, report)
             except NodeError as error:
-                logger.warning("state not reported yet", container=self.name(id), state=state, why=str(error))
+                logger.warning(
+                    "failed to record container state, will retry", container=self.name(id), state=state, why=str(error)
+                )
                 self.note(id, report)
 
     def note(self, id: str, report: Report) -> None:
-        """Keeps what could not be committed, and tries again until it is: on the disk for the next daemon, if there is
-        room. Without room that one learns only that the container is not to start."""
-        if id not in self._missing:  # Else a task tries already.
+        """Queue a report that could not be committed, and save it to disk for the next daemon process.
+
+        If the disk is full, only the fact that the container must not be autostarted is persisted.
+        """
+        if id not in self._missing:  # Otherwise a retry task is already running.
             self._nursery.start_soon(self._follow_up, id)
         self._missing[id] = report
         try:
             self._node.notes.put(UNREPORTED, id, report)
         except OSError as error:
-            logger.warning("a report that waits is not on the disk", container=self.name(id), error=error.strerror)
+            logger.warning(
+                "failed to save pending container state to disk", container=self.name(id), error=error.strerror
+            )
             if report.changed.get(_POWER, "RUNNING") != "RUNNING":
                 with suppress(OSError):
                     self._paths(id).keep_down()
@@ -168,13 +197,13 @@ class Reports:
         def write(draft: Draft) -> None:
             container = draft.get(CONTAINERS, id)
             if container and container.phase == "created" and container.member != self._node.member:
-                raise NotFound  # Another member has taken it over while this one was away.
+                raise NotFound  # Another member took it over while this one was offline.
             report.write(draft, id)
 
         try:
             await self.transact(report.describe(self.name(id)), write)
         except NotFound:
-            logger.info("a container is gone before its state was reported", container=self.name(id))
+            logger.info("container was deleted before its state was recorded", container=self.name(id))
         await self._node.bookmark.move()
         self._node.notes.delete(UNREPORTED, id)
         with suppress(OSError):
@@ -182,7 +211,7 @@ class Reports:
         self._missing.pop(id, None)
 
     async def _follow_up(self, id: str) -> None:
-        """Until it is committed, by whichever report comes first. What runs is right, whatever was noted."""
+        """Retry a pending report until it or a later one is committed. The actual state overrides the saved one."""
         while True:
             await trio.sleep(_RETRY)
             async with self._node.locks.hold(f"report:{id}", "report"):
@@ -193,20 +222,24 @@ class Reports:
                     await self._commit(id, msgspec.structs.replace(report, state=self._state(id)))
 
     def waiting(self, id: str) -> Report | None:
-        """What the documents do not say yet of a container."""
+        """Return a container's pending status report, or None."""
         return self._missing.get(id)
 
     def as_reported(self, id: str) -> Expanded:
-        """A container as the documents will have it after the report that waits, if one does. NotFound."""
+        """Return a container with its pending status report applied, if it has one.
+
+        Raises:
+            NotFound: The container does not exist.
+        """
         draft = Draft(self._node.log.state)
         if report := self._missing.get(id):
             report.write(draft, id)
         return expand(draft, id)
 
     def missing(self) -> dict[str, str]:
-        """How the containers are of which the documents do not say it yet, by id."""
+        """Return the actual state of each container that has a pending report, by ID."""
         return {id: self._state(id) for id in self._missing}
 
     def stored(self) -> dict[str, bool]:
-        """Whether the processes of containers are stored, where a report that waits says so, by id."""
+        """Return, by container ID, the `stateful` flag of each pending report that sets it."""
         return {id: report.stateful for id, report in self._missing.items() if report.stateful is not None}

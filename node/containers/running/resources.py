@@ -1,7 +1,7 @@
-"""The limits of running containers: processors, memory, disks, processes, priorities.
+"""Apply cgroup limits to running containers, and balance CPUs across them.
 
-Owns what a configuration is in control group files, and the balance of processors over all containers; refuses to
-know the arithmetic (drivers/host/limits.py) and devices other than their rates."""
+The limits cover CPU, memory, disk I/O, process count and priorities.
+"""
 
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -24,7 +24,12 @@ Devices = Mapping[str, Mapping[str, str]]
 
 
 class Resources:
-    """The limits of this member's containers. `live`: those that run, by id. `pools`: where those are mounted."""
+    """Manages the cgroup limits of this member's containers.
+
+    Args:
+        live: Running containers by ID.
+        pools: Directory in which the storage pools are mounted.
+    """
 
     def __init__(self, storage: Storage, layout: Layout, live: Mapping[str, Live], pools: Path) -> None:
         self._pools = pools
@@ -34,23 +39,23 @@ class Resources:
         self._is_rebalance_due = False
 
     def of_start(self, config: Mapping[str, str], devices: Devices, rootfs: Path, cpus: str) -> list[Setting]:
-        """The limits of a start: what equals the kernel's default is not written. DriverError."""
+        """Return the cgroup settings for a container start, omitting kernel defaults. May raise DriverError."""
         rates = self._rates(devices, rootfs)
         defaults = [*settings({}, self._layout), *limits.disk_rates(self._layout, dict.fromkeys(rates, ()))]
         wanted = [*settings(config, self._layout), *limits.disk_rates(self._layout, rates)]
         chosen = limits.cpus(cpus) if cpus else []
-        # Of processes the kernel's default is no limit, and ours is one.
+        # Always set the process limit: the kernel's default is unlimited, and ours is not.
         return [*chosen, *(one for one in wanted if one not in defaults or one.controller == "pids")]
 
     def apply(self, live: Live, config: Mapping[str, str], devices: Devices, rootfs: Path) -> None:
-        """Brings the limits of a running container to a configuration. DriverError: the old ones stay."""
+        """Apply a new configuration's limits to a running container. On DriverError, the old limits are restored."""
         old, new = settings(live.applied, self._layout), settings(config, self._layout)
         before = self._rates(live.wanted, rootfs)
         after = self._rates(devices, rootfs)
         devices_of_either = before.keys() | after.keys()
         old += limits.disk_rates(self._layout, {device: before.get(device, []) for device in devices_of_either})
         new += limits.disk_rates(self._layout, {device: after.get(device, []) for device in devices_of_either})
-        # All files of a controller, since their order matters: memory cannot grow beyond what it may be with swap.
+        # Write all files of a controller, because order matters: the memory limit cannot exceed the memory+swap limit.
         changed = {setting.controller for setting in set(old) ^ set(new)}
         try:
             live.running.groups.write(setting for setting in new if setting.controller in changed)
@@ -59,14 +64,17 @@ class Resources:
             raise
 
     def renew(self, live: Live, rootfs: Path) -> None:
-        """Writes the limits of a container whose processes have come back: CRIU gives it those that it had when they
-        were stored. DriverError."""
+        """Rewrite a container's limits after a CRIU restore, which reinstates those from the time of the checkpoint.
+
+        Raises:
+            DriverError: A limit could not be written.
+        """
         groups, rates = live.running.groups, self._rates(live.wanted, rootfs)
         wanted = [*settings(live.applied, self._layout), *limits.disk_rates(self._layout, rates)]
         groups.write(one for one in wanted if groups.read(one.controller, one.file) is not None)
 
     def _rates(self, devices: Devices, rootfs: Path) -> dict[str, list[Rates]]:
-        """The rates of each block device that a limited disk of the container is on."""
+        """Return the I/O rate limits of a container's disk devices, grouped by host block device."""
         found: dict[str, list[Rates]] = {}
         for entry in _disks(devices).values():
             rates = parse_rates(*(entry.get(f"limits.{way}", "") for way in ("read", "write", "max")))
@@ -83,9 +91,11 @@ class Resources:
         return found
 
     def balance(self, starting: Mapping[str, str]) -> dict[str, str]:
-        """The processors of every container, when at least one is limited; {} when none is: then nothing is written.
+        """Compute the cpuset of every container, by ID. Return {} if no container has or needs a restriction.
 
-        `starting`: limits.cpu of containers that are about to start, by id."""
+        Args:
+            starting: `limits.cpu` of the containers that are about to start, by ID.
+        """
         wanted = {id: live.applied.get("limits.cpu", "") for id, live in self._live.items()} | dict(starting)
         available = limits.usable_cpus(self._layout)
         if not any(wanted.values()) and not any(self._is_confined(live, available) for live in self._live.values()):
@@ -93,9 +103,10 @@ class Resources:
         return {id: limits.render_cpus(chosen) for id, chosen in limits.balance_cpus(wanted, available).items()}
 
     async def rebalance_soon(self) -> None:
-        """Redistribute the CPUs once for all containers that end in the same turn of the event loop.
+        """Rebalance CPUs once for all containers that exit in the same iteration of the event loop.
 
-        Each pass reads a file per running container, so one pass per exit stalls the loop when hundreds stop at once.
+        Each pass reads a file per running container, so one pass per exit would stall the loop when hundreds stop at
+        once.
         """
         if self._is_rebalance_due:
             return
@@ -109,14 +120,16 @@ class Resources:
         return found is not None and found != "" and limits.parse_cpus(found) != available
 
     def write_cpus(self, chosen: Mapping[str, str]) -> None:
-        """Moves containers to other processors: what fails there (one may end just now) is not our caller's."""
+        """Write the cpusets of running containers. Failures are only logged, since a container may be exiting."""
         for id, cpus in chosen.items():
             if live := self._live.get(id):
                 try:
                     live.running.groups.write(limits.cpus(cpus))
                 except DriverError as error:
                     if live.running.alive:
-                        logger.warning("processors not balanced", container=live.running.name, error=str(error))
+                        logger.warning(
+                            "failed to rebalance container CPUs", container=live.running.name, error=str(error)
+                        )
 
 
 def _disks(devices: Devices) -> dict[str, Mapping[str, str]]:
@@ -140,14 +153,14 @@ def ignored_limits(config: Mapping[str, str], devices: Devices, layout: Layout) 
     wanted |= {key: block for disk in _disks(devices).values() for key in disk if key.startswith("limits.")}
     ignored = {key: f"no {name} cgroup controller" for key, name in wanted.items() if layout.version(name) is None}
     if config.get("limits.disk.priority") and not limits.disk_weight(layout, ""):
-        ignored["limits.disk.priority"] = "the I/O scheduler has no weights"
+        ignored["limits.disk.priority"] = "the I/O scheduler does not support weights"
     if config.get("limits.memory.swap.priority") and layout.version("memory") != 1:
-        ignored["limits.memory.swap.priority"] = "only cgroup v1 has a swappiness per cgroup"
+        ignored["limits.memory.swap.priority"] = "per-cgroup swappiness requires cgroup v1"
     return ignored
 
 
 def settings(config: Mapping[str, str], layout: Layout) -> list[Setting]:
-    """All limits that can change while a container runs, unset ones as the kernel's defaults."""
+    """Return the cgroup settings for all live-updatable limits, using the kernel's defaults for unset keys."""
     allowance = config.get("limits.cpu.allowance", "")
     return [
         *limits.cpu_time(

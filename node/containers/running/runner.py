@@ -1,8 +1,8 @@
-"""The containers that run on this member: started, found again, watched until they end, and reported.
+"""Start, live-update and monitor the containers on this member, and reattach to them after a daemon restart.
 
-Owns the order of a start, and of a change of what runs; leaves to `live.py` what is known of them, and to `reports.py`
-the documents that say how they are. Refuses to ask whether a client may do it (`lifecycle.py` does, and holds the
-locks). What runs is read from /proc alone, at each start of the daemon."""
+Callers must validate the request and hold the container's lock. At daemon startup, running containers are discovered
+only from /proc.
+"""
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -49,12 +49,15 @@ from lxdnode.node.store.documents import Draft
 
 logger = structlog.get_logger(__name__)
 Handler = Callable[[str, Live], Awaitable[None]]
-"""Takes the id of a container that runs, or has just ended."""
+"""Callback that takes the ID and handle of a container that is running or has just exited."""
 
 
 class Runner(LiveContainers):
-    """What runs here, once `found` is set. `LiveContainers`, which this is, has what is known of it. `on_end(id, live)`
-    is called for a container that ended by itself."""
+    """Starts and supervises this member's containers. Its registry is complete once `found` is set.
+
+    Args:
+        on_end: Called with the ID and handle of a container that exited by itself.
+    """
 
     def __init__(self, node: Node, storage: Storage, networks: Networks, on_end: Handler) -> None:
         super().__init__(node, storage)
@@ -67,11 +70,11 @@ class Runner(LiveContainers):
         self.volume_owners = VolumeOwners(node, storage, self._disks)
         self.runtime: Runtime
         self.version = ""
-        """Of liblxc, once this runs."""
+        """The liblxc version. Empty until the runner has started."""
         self._plugging: Plugging
         self._serve_guest: Handler
         self.before_start: Callable[[Expanded], Awaitable[None]] | None = None
-        """Takes the `@startup` snapshot. Set by the scheduler's owner, since snapshots are built on top of this."""
+        """Hook that takes the `@startup` snapshot. It is injected because the snapshot code depends on the runner."""
         self.reports = Reports(node, self.state)
         self.addresses = AddressGuard(node, networks, self.reports, self._live)
         networks.held_addresses = self.addresses.held
@@ -86,8 +89,11 @@ class Runner(LiveContainers):
         self.maas = Registration(node, self.look_after)
 
     async def run(self, serve_guest: Handler, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keeps the spawner and watches what runs, until cancelled; containers go on after it. `serve_guest(id, live)`
-        answers what a container asks about itself while it runs."""
+        """Run the liblxc fork server and supervise containers until cancelled. The containers keep running afterwards.
+
+        Args:
+            serve_guest: Serves devlxd for one running container.
+        """
         self._serve_guest = serve_guest
         directory = self._node.directory / "containers"
         directory.mkdir(mode=0o711, exist_ok=True)
@@ -111,7 +117,7 @@ class Runner(LiveContainers):
 
     @property
     def host(self) -> rules.Host:
-        """This one, as documents of its containers need it."""
+        """The properties of this host that container transactions need."""
         member = find_member(self._node.store.view(), self._node.member)
         return rules.Host(
             self._node.member, member.incarnation if member else 0, self.range, self._node.directory / POOLS
@@ -120,9 +126,15 @@ class Runner(LiveContainers):
     async def start(
         self, id: str, event: str = "container-started", *, stateful: bool = False, held: bool = False
     ) -> None:
-        """Starts a container that does not run, and reports it; `stateful`: its processes go on from the state that is
-        kept. `held`: not before `go_on`, and nothing is reported until then. DriverError; nothing of it runs then, and
-        its state is still kept."""
+        """Start a stopped container and record its new state.
+
+        Args:
+            stateful: Restore the container from its checkpoint.
+            held: Keep it frozen, and do not record the start, until `go_on` is called.
+
+        Raises:
+            DriverError: The start failed. No processes are left, and the checkpoint is kept.
+        """
         unsupported.check_start(expand(self._node.store.view(), id))
         await self._fill_in(id)
         found = await self.addresses.allocate(id, in_use=stateful)
@@ -134,7 +146,7 @@ class Runner(LiveContainers):
         await self._gather(found)
         paths, rootfs = self.paths(found.name), self.rootfs(found)
         idmapped, disk_map = await self.owners.prepare(found, rootfs)
-        if self.before_start and event and not stateful:  # Not on a reboot, which a guest can repeat without end.
+        if self.before_start and event and not stateful:  # Not on a reboot, which a guest can repeat indefinitely.
             await self.before_start(found)
         if not stateful:
             await trio.to_thread.run_sync(starting.apply_templates, self.reports.as_reported(id), rootfs, disk_map)
@@ -142,7 +154,7 @@ class Runner(LiveContainers):
         async with self.volume_owners.fitted(id, found.devices.values(), found.idmap), Undo() as undo:
             configuration, plugged = await self._prepare(found, undo, idmapped, chosen.get(id, ""))
             listening = await reach(id, listen, paths.devlxd)
-            undo.add("close the socket", partial(parcels.close, listening))
+            undo.add("close the devlxd socket", partial(parcels.close, listening))
             save_plugged(paths.plugged, plugged)
             paths.starting.touch()
             state = await self.checkpoints.kept(id, configuration.parts, undo, held) if stateful else None
@@ -150,14 +162,15 @@ class Runner(LiveContainers):
                 try:
                     running = await self.runtime.start(configuration, paths.configuration, state)
                 except trio.Cancelled:
-                    if not held:  # Who settles a move ends that one.
-                        undo.leave()  # liblxc goes on. By `paths.starting` the next daemon ends what comes of it.
+                    if not held:  # A held container is stopped when its move is finalized.
+                        # liblxc continues. The `starting` marker makes the next daemon process kill the result.
+                        undo.leave()
                     raise
             live = Live(running, found, plugged, listening)
             live.pausing = held
             undo.add(f"kill {found.name}", live.abort)
             self._watch(id, live)
-            async with live.lock:  # A change would find no process of a proxy to end yet.
+            async with live.lock:  # A concurrent update would not yet find the proxy processes that it must stop.
                 await self._plugging.complete(found, live)
                 if stateful:
                     await reach(id, self._resources.renew, live, rootfs)
@@ -172,17 +185,20 @@ class Runner(LiveContainers):
             live.held = report
         else:
             await report()
-        paths.starting.unlink(missing_ok=True)  # It may have ended already.
+        paths.starting.unlink(missing_ok=True)  # The container may have exited already.
 
     def _catch_up(self, started: Expanded) -> None:
-        """A change of a profile during a start has found nothing that runs. Root inside chooses when it reboots."""
+        """Apply configuration changes that were made during a start, when there was no running container to update.
+
+        Container root controls when a reboot happens, so it could otherwise evade a profile change.
+        """
         now = expand(self._node.store.view(), started.id)
         if started.id in self._live and (now.config, now.devices) != (started.config, started.devices):
             self.update(started.id)
 
     async def _gather(self, found: Expanded) -> None:
-        """Prepare what a container needs on this host for a start. All of it may stay when the start fails."""
-        self.maas.follow(found)  # It does not wait for that: MAAS may be in one of the containers.
+        """Prepare the host for a container start. None of this needs a rollback if the start fails."""
+        self.maas.follow(found)  # Do not wait for MAAS: it may be running in one of the containers.
         await self._storage.make_ready(found.container.pool, found.name)
         self._warn_about_host(found)
         await self._storage.shared.fetch(found.devices.values())
@@ -195,21 +211,24 @@ class Runner(LiveContainers):
         """Log the supported keys that this host cannot apply. LXD ignores them on such a host too."""
         ignored = ignored_limits(found.config, found.devices, self.layout)
         if found.config.get("raw.apparmor") and not self.apparmor.label(found.name):
-            ignored["raw.apparmor"] = "the kernel has no AppArmor"
+            ignored["raw.apparmor"] = "the kernel has no AppArmor support"
         if (
             root_disk(found.devices)[1].get("size")
             and not self._storage.driver(found.container.pool).capabilities.quotas
         ):
-            ignored["size"] = f'storage pool "{found.container.pool}" has no quotas'
+            ignored["size"] = f'storage pool "{found.container.pool}" does not support quotas'
         for key, cause in ignored.items():
             logger.warning("configuration key has no effect on this host", container=found.name, key=key, cause=cause)
 
     async def _prepare(
         self, found: Expanded, undo: Undo, idmapped: bool, cpus: str
     ) -> tuple[Configuration, dict[str, Plugged]]:
-        """Makes the devices and the AppArmor profile of a container that starts next; returns what liblxc is told, and
-        the devices. `idmapped`: the kernel maps the owners of its files. `cpus`: the processors that it gets, ""
-        for all."""
+        """Set up devices and the AppArmor profile for a start, and return the LXC configuration and the devices.
+
+        Args:
+            idmapped: Use an ID-mapped mount for the rootfs.
+            cpus: The container's cpuset, or "" for all CPUs.
+        """
         paths, rootfs = self.paths(found.name), self.rootfs(found)
         undo.add(f"remove the devices of {found.name}", self._plugging.clean, found.name)
         plugged = await trio.to_thread.run_sync(self._plugging.prepare, found) | await self._lxcfs.plugged()
@@ -228,7 +247,7 @@ class Runner(LiveContainers):
         return configuration, plugged
 
     async def _fill_in(self, id: str) -> None:
-        """Gives a container what it lacks for a start. One that lacks nothing starts without a quorum."""
+        """Allocate any volatile keys that a container lacks for a start. Quorum is needed only if some are missing."""
         draft = Draft(self._node.log.state)
         rules.complete(draft, id, self.host)
         if not draft.is_empty:
@@ -237,9 +256,14 @@ class Runner(LiveContainers):
             )
 
     async def apply(self, id: str) -> None:
-        """Brings AppArmor profile, limits and devices of a running container to what its documents say. DriverError:
-        profile, limits and the device that failed are as they were. What is not wanted goes all the same: root inside
-        can have a limit fail."""
+        """Apply the configured AppArmor profile, limits and devices to a running container.
+
+        Devices that are no longer configured are detached even after a failure, because container root can make a limit
+        fail.
+
+        Raises:
+            DriverError: The update failed. The profile, limits or device that failed keep their previous state.
+        """
         async with self.alone(id):
             live = self._live.get(id)
             try:
@@ -250,27 +274,32 @@ class Runner(LiveContainers):
                 raise
 
     def update(self, id: str) -> Update:
-        """Has `apply` done to a container that runs, in a task of its own. The rules for nodes that its documents
-        do not give it go before that, which waits for work that root inside can hold up."""
+        """Schedule a live update of a running container in a background task.
+
+        The cgroup rules of removed devices are revoked independently, because container root can block the update
+        itself.
+        """
         self._live[id].permits.want(expand(self._node.store.view(), id).devices)
         return self._updates.ask(id)
 
     @asynccontextmanager
     async def alone(self, id: str) -> AsyncIterator[None]:
-        """Nobody else brings a running container to its documents during the block: what a change writes and takes
-        back, as the host refuses it, is not plugged by a reconciler meanwhile."""
+        """Block other live updates of a container for the duration of the block.
+
+        This keeps a reconciler from applying configuration that an update has committed but may still roll back.
+        """
         while True:
             live = self._live.get(id)
             async with live.lock if live else nullcontext():
-                if self._live.get(id) is live:  # Else it has rebooted meanwhile, and has another lock.
+                if self._live.get(id) is live:  # Otherwise it has rebooted and has a new lock.
                     yield
                     return
 
     async def apply_within(self, id: str) -> None:
-        """As `apply`, for who has it `alone` already."""
-        live = self._live.get(id)  # Before any wait: `alone` has not locked one that starts meanwhile.
+        """Apply a container's configuration as `apply` does. The caller must be inside `alone`."""
+        live = self._live.get(id)  # Read before any await: `alone` has not locked a container that starts later.
         found = await self._complete(id) if live and live.running.alive else None
-        await self._node.bookmark.move()  # After the look at the documents: they go on while it is written.
+        await self._node.bookmark.move()  # Do this after reading the database, which can advance during the write.
         if live is None or found is None or not live.running.alive:
             return
         live.permits.want(expand(self._node.store.view(), id).devices)
@@ -295,21 +324,21 @@ class Runner(LiveContainers):
         async with Undo() as undo:
             if any(found.config.get(key) != live.applied.get(key) for key in starting.CONFINING):
                 before = starting.confinement(found.name, live.applied)
-                undo.add("put the AppArmor profile back", self.apparmor.load, before)
+                undo.add("restore the previous AppArmor profile", self.apparmor.load, before)
                 await self.apparmor.load(starting.confinement(found.name, found.config))
             await reach(found.id, self._resources.apply, live, found.config, found.devices, self.rootfs(found))
 
     async def _complete(self, id: str) -> Expanded:
-        """The container with the names and addresses of its nics: one that a profile brings has none yet."""
+        """Allocate missing NIC names and addresses, such as for a NIC added by a profile, and return the container."""
         found = expand(self._node.store.view(), id)
         if volatile.lacks_any(found.status.volatile, found.devices):
             await self.reports.transact(
-                f"plug devices into {found.name}", lambda draft: rules.complete(draft, id, self.host)
+                f"attach devices to container {found.name}", lambda draft: rules.complete(draft, id, self.host)
             )
         return await self.addresses.allocate(id, in_use=True)
 
     def look_after(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
-        """Lets work go on until it ends, or this daemon does. It begins once it is known what runs."""
+        """Run a background task for up to the daemon's lifetime. It starts once the running containers are known."""
         if self.found.is_set():
             self._nursery.start_soon(work, *arguments)
         else:
@@ -324,16 +353,16 @@ class Runner(LiveContainers):
         self._nursery.start_soon(self._await_end, id, live)
 
     async def _serve(self, id: str, live: Live) -> None:
-        """Answers what the container asks about itself."""
+        """Serve the devlxd API for a container."""
         await live.serve(self.paths(live.running.name).devlxd, partial(self._serve_guest, id, live))
 
     async def _await_end(self, id: str, live: Live) -> None:
-        """Waits for the end of a container, and sees to what follows unless an operation does."""
-        asking.set("")  # Who has started it did not ask for its end.
+        """Wait for a container to exit and clean up. Call the exit handler unless an operation handles the exit."""
+        asking.set("")  # Do not attribute the exit to the requestor of the start.
         try:
             live.target = await live.running.ended()
         except DriverError as error:
-            logger.error("container has not ended cleanly", container=live.running.name, error=str(error))
+            logger.error("container did not stop cleanly", container=live.running.name, error=str(error))
         live.serving.cancel()
         live.permits.look_again()
         await self._clean(live)
@@ -347,22 +376,22 @@ class Runner(LiveContainers):
     async def _clean(self, live: Live) -> None:
         try:
             await self._plugging.end(live)
-        except Exception as error:  # Whatever it is, the container has ended, and the daemon goes on.
-            logger.error("devices not taken back", container=live.running.name, exc_info=error)
+        except Exception as error:  # The container has exited regardless. Never crash the daemon.
+            logger.error("failed to clean up container devices", container=live.running.name, exc_info=error)
         await self.unconfine(live.running.name)
 
     async def _take_up_all(self) -> None:
-        """Takes up what runs already, and reports what started or stopped while no daemon looked."""
+        """Reattach to running containers, and record the state changes that happened while the daemon was down."""
         running_now = await self.runtime.hold_all(lambda name: self.paths(name).stopped)
         view = self._node.store.view()
-        async with trio.open_nursery() as nursery:  # Each can have us wait for half a minute.
+        async with trio.open_nursery() as nursery:  # Each container can block for 30 seconds.
             for found, running in self.takeover.known(view, running_now):
                 nursery.start_soon(self._take_up, found, running)
         begun = await trio.to_thread.run_sync(self._plugging.clean_all, running_now)
         await self.takeover.clear_stopped(view, begun)
 
     async def take_up(self, id: str) -> None:
-        """Takes up a container that was given its documents while it ran."""
+        """Reattach to a running container that has only now been assigned to this member in the database."""
         if id in self._live:
             await self.reports.tell(id, self.state(id))
             return
@@ -377,18 +406,19 @@ class Runner(LiveContainers):
         return await self.runtime.hold(name, pid, self.paths(name).stopped) if pid else None
 
     async def end(self, name: str) -> None:
-        """Ends what runs here of a container that is another member's, by the name that it had here, if anything does.
-        It is not reported."""
+        """Kill the local processes, if any, of a container that belongs to another member, without recording the stop.
+
+        `name` is the name that the container had on this member.
+        """
         if live := next((live for live in self._live.values() if live.running.name == name), None):
             await live.abort()
-        elif running := await self._running(name):  # A daemon of before has left it.
+        elif running := await self._running(name):  # Left by a previous daemon process.
             await running.kill()
             await running.ended()
             await trio.to_thread.run_sync(self._plugging.clean, name)
 
     async def go_on(self, id: str) -> None:
-        """Lets a container go on that stood still for a move, which a daemon of before may have begun, and is this
-        member's."""
+        """Resume a container that was frozen for a move and belongs to this member, even after a daemon restart."""
         live = self._live.get(id)
         if live is None:
             await self.take_up(id)
@@ -400,8 +430,10 @@ class Runner(LiveContainers):
             await live.running.freeze(False)
 
     async def _take_up(self, found: Expanded, running: Running) -> None:
-        """Goes on with a container that runs. One whose start was cut short has not all that it should, and nobody
-        waits for it: it is ended."""
+        """Resume supervising a running container.
+
+        If its start was interrupted, the container is incomplete and no client is waiting for it, so it is killed.
+        """
         id, paths = found.id, self.paths(found.name)
         running = replace(running, is_cut_short=paths.starting.exists())
         live = Live(running, found, load_plugged(paths.plugged), None)
@@ -412,8 +444,10 @@ class Runner(LiveContainers):
         if running.is_cut_short:
             try:
                 await live.abort()
-            except DriverError as error:  # It must not keep the daemon from starting.
-                logger.error("a start that was cut short does not end", container=found.name, error=str(error))
+            except DriverError as error:  # This must not prevent the daemon from starting.
+                logger.error(
+                    "failed to kill container after an interrupted start", container=found.name, error=str(error)
+                )
                 live.busy = False
         elif running.groups.is_awaited:
             self.look_after(self.takeover.settle_later, id, live)
@@ -422,6 +456,5 @@ class Runner(LiveContainers):
 
 
 def _has_state(rootfs: Path) -> bool:
-    """Whether something lies where the state of processes is kept, beside a root file system: an image may have brought
-    a link."""
+    """Return whether anything exists at the checkpoint path next to a rootfs, including a symlink from an image."""
     return os.path.lexists(rootfs.with_name(STATE))

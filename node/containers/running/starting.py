@@ -1,6 +1,4 @@
-"""What a container is started with: its documents turned into the plain values of an LXC configuration.
-
-Owns the meaning of keys at a start (spec/config-keys.md 3); refuses to start anything."""
+"""Translate a container's expanded configuration into the LXC settings for a start."""
 
 import resource
 from collections.abc import Iterable, Mapping
@@ -31,8 +29,16 @@ def configure(
     parts: Iterable[Part],
     apparmor: AppArmor,
 ) -> Configuration:
-    """The configuration of a start; writes the seccomp policy that it names. `idmapped`: the kernel maps the root file
-    system's owners. `parts`: what its devices are. `member`: the number of this cluster member. DriverError."""
+    """Build the LXC configuration for a container start, and write the seccomp policy that it refers to.
+
+    Args:
+        member: ID of this cluster member.
+        idmapped: Use an ID-mapped mount for the rootfs.
+        parts: The mounts, NICs and cgroup rules of the container's devices.
+
+    Raises:
+        DriverError: The configuration cannot be used on this host.
+    """
     return Configuration(
         name=found.name,
         rootfs=rootfs,
@@ -53,14 +59,22 @@ def configure(
         mount_hook=nvidia.find_hook() if _wants_nvidia(found.config) else None,
         environment=environment(found.config),
         kernel_limits=keys_below(found.config, "limits.kernel."),
-        sysctls=keys_below(CONTAINER_KEYS.known(found.config), SYSCTL),  # Not those of the host, if any were kept.
+        # Skip host-wide sysctls that were preserved as unsupported keys.
+        sysctls=keys_below(CONTAINER_KEYS.known(found.config), SYSCTL),
         limits=tuple(limits),
         parts=tuple(parts),
     )
 
 
 def apply_templates(found: Expanded, rootfs: Path, disk_map: str) -> None:
-    """Writes the templates that are due. `disk_map`: the id map of the files, as JSON. DriverError."""
+    """Render the image templates for the pending trigger and for `start`.
+
+    Args:
+        disk_map: On-disk ID map of the rootfs, as JSON.
+
+    Raises:
+        DriverError: A template could not be rendered.
+    """
     pending = found.status.volatile.get("volatile.apply_template")
     container = {
         "name": found.name,
@@ -77,14 +91,16 @@ def apply_templates(found: Expanded, rootfs: Path, disk_map: str) -> None:
 
 
 def raise_file_limit() -> None:
-    """Lets this process, and so containers, open as many files as the administrator allows: two pidfds a container
-    would use up the usual 1024 soon."""
+    """Raise the soft open file limit to the hard limit, for this process and its containers.
+
+    Each container needs two pidfds, which would soon exhaust the usual limit of 1024.
+    """
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def environment(config: Mapping[str, str]) -> dict[str, str]:
-    """The variables of init, and of each command that starts from now on."""
+    """Return the environment variables for a container's init and for commands executed in it."""
     return (nvidia.ENVIRONMENT if _wants_nvidia(config) else {}) | keys_below(config, "environment.")
 
 
@@ -93,11 +109,11 @@ def _wants_nvidia(config: Mapping[str, str]) -> bool:
 
 
 CONFINING = ("raw.apparmor", "security.nesting")
-"""The keys whose change alters the profile of a container that runs."""
+"""Keys whose change requires reloading a running container's AppArmor profile."""
 
 
 def confinement(name: str, config: Mapping[str, str]) -> Confinement:
-    """What AppArmor is to know of a container with an expanded configuration."""
+    """Return the inputs of a container's AppArmor profile, given its expanded configuration."""
     return Confinement(
         name,
         privileged=is_true(config.get("security.privileged")),
@@ -115,7 +131,7 @@ def group(name: str, id: str, member: int) -> str:
 
 
 def keys_below(config: Mapping[str, str], prefix: str) -> dict[str, str]:
-    """The keys that begin with `prefix`, without it."""
+    """Return the keys that start with `prefix`, with the prefix removed."""
     return {key.removeprefix(prefix): value for key, value in config.items() if key.startswith(prefix)}
 
 

@@ -1,7 +1,7 @@
-"""Bringing running containers to their documents for those who have more than one to see to.
+"""Run live updates of containers in the background.
 
-Owns that each has a task of its own, since root inside can hold up the work on its container; refuses to know the
-work."""
+Each container gets its own task, because container root can block the update of its container.
+"""
 
 from collections.abc import Awaitable, Callable
 
@@ -12,35 +12,43 @@ from lxdnode.node.errors import cause, is_fault, words_of
 
 logger = structlog.get_logger(__name__)
 _AT_ONCE, _TURN = 4, 0.5
-"""How many containers are worked on together, and the seconds after which one does not count among them any more."""
+"""Maximum number of concurrent updates, and the seconds after which a slow update stops counting towards that limit."""
 
 
 class Update:
-    """One run of the work on a container."""
+    """The outcome of one live update of a container."""
 
     def __init__(self) -> None:
         self.done = trio.Event()
         self.failure: Exception | None = None
 
     async def wait(self) -> None:
-        """Returns when it is done. Raises what the work has raised."""
+        """Wait for the update to finish, and raise its exception if it failed."""
         await self.done.wait()
         if self.failure is not None:
             raise self.failure
 
 
 class Updates:
-    """Containers are given by id. `apply` is the work, and `spawn(function, id)` starts a task."""
+    """Schedules live updates, coalescing the requests for each container.
+
+    Args:
+        apply: Updates the container with the given ID.
+        spawn: Starts a background task, given a function and its argument.
+    """
 
     def __init__(self, apply: Callable[[str], Awaitable[None]], spawn: Callable[..., None]) -> None:
         self._apply = apply
         self._spawn = spawn
         self._next: dict[str, Update | None] = {}
-        """The containers that have a task, with the update that it has not begun yet."""
+        """For each container that has a task, the next update that the task has not started yet."""
         self._turns = trio.CapacityLimiter(_AT_ONCE)
 
     def ask(self, id: str) -> Update:
-        """An update that begins after this call. It is done whether or not somebody waits, and a failure is logged."""
+        """Return an update of a container that starts after this call.
+
+        The update runs even if nobody waits for it, and a failure is logged.
+        """
         if id not in self._next:
             self._spawn(self._follow, id)
         update = self._next[id] = self._next.get(id) or Update()
@@ -58,8 +66,8 @@ class Updates:
     async def _run(self, id: str, update: Update) -> None:
         try:
             await self._apply(id)
-        except Exception as error:  # Even a fault of ours must not end the work on the others.
+        except Exception as error:  # Even an internal error must not stop the updates of other containers.
             update.failure, found = error, cause(error)
             trace = error if is_fault(found) else None
-            logger.warning("container not brought up to date", container=id, error=words_of(found), exc_info=trace)
+            logger.warning("failed to update running container", container=id, error=words_of(found), exc_info=trace)
         update.done.set()

@@ -1,1 +1,1 @@
-"""What clients do inside containers: commands and the console."""
+"""Exec and console sessions in containers."""

@@ -1,6 +1,4 @@
-"""The console of a container for a client: attached by websockets, and its log (spec/containers.md 6).
-
-Owns how a session begins and ends; refuses to open the terminal (`drivers/runtime/console.py` does)."""
+"""Attach a client to a container's console over websockets, and access the console log (API extension `console`)."""
 
 import json
 from contextlib import suppress
@@ -19,7 +17,7 @@ from lxdnode.node.wire.sockets import CONTROL, NONSENSE, Socket, Sockets, receiv
 
 
 class Session:
-    """One client at the console of a container of this member."""
+    """One client's console session with a container on this member."""
 
     def __init__(self, runner: Runner, found: Expanded, width: int, height: int) -> None:
         self._runner = runner
@@ -34,7 +32,7 @@ class Session:
         self.sockets = Sockets(("0", CONTROL))
 
     async def run(self, _operation: Operation) -> None:
-        """Joins client and console until the client lets go of control, or the container ends."""
+        """Relay between the client and the console until the control websocket closes or the container exits."""
         terminal, control = await self.sockets.join("0", CONTROL)
         runtime = self._runner.runtime
         async with console.attach(runtime.spawner, runtime.directory, self._live.running, self._found.id) as opened:
@@ -55,12 +53,14 @@ class Session:
         scope.cancel()
 
     async def _await_end(self, scope: trio.CancelScope) -> None:
-        """The console's terminal outlives its container: the child that keeps it does."""
+        """End the session when the container exits. The PTY does not signal this, because a helper process keeps it
+        open.
+        """
         await self._live.ended.wait()
         scope.cancel()
 
     async def _obey(self, control: Socket) -> None:
-        """Window sizes, until the client says goodbye; what cannot be read is ignored."""
+        """Handle window resize messages until the client closes the control websocket. Malformed messages are ignored."""
         with suppress(trio.EndOfChannel):
             while True:
                 with suppress(*NONSENSE):
@@ -73,8 +73,11 @@ class Session:
 
 
 async def read_log(file: Path) -> bytes:
-    """What the console has written, the last 128 KiB of it; also of a container that runs no more. NodeError when it
-    never ran."""
+    """Return the last 128 KiB of a container's console log. The container does not need to be running.
+
+    Raises:
+        NodeError: The container has never run.
+    """
     try:
         return await trio.to_thread.run_sync(console.read_log, file)
     except FileNotFoundError:
@@ -82,7 +85,12 @@ async def read_log(file: Path) -> bytes:
 
 
 async def clear_log(file: Path) -> None:
-    """Empties the log. DriverError for what is no regular file; NodeError when there is none."""
+    """Truncate a container's console log.
+
+    Raises:
+        DriverError: The log is not a regular file.
+        NodeError: The log does not exist.
+    """
     try:
         await trio.to_thread.run_sync(console.clear_log, file)
     except FileNotFoundError:

@@ -1,6 +1,7 @@
-"""Commands in containers for clients: with websockets, with recorded output, or with neither (spec/containers.md 5).
+"""Execute commands in containers (`lxc exec`), with I/O over websockets, recorded to log files or discarded.
 
-Owns streams, environment and the exit status of a command that a client runs; refuses to start it."""
+This module handles the command's streams, environment and exit status.
+"""
 
 import json
 import os
@@ -28,19 +29,26 @@ from lxdnode.node.wire.sockets import CONTROL, NONSENSE, Socket, Sockets, receiv
 
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _MOST_ID = 2**32 - 1
-"""The id that the kernel takes for none."""
+"""The UID/GID value that the kernel reserves to mean "no ID"."""
 _MOST_RECORDED = 64 * 2**20
-"""Bytes of each stream."""
+"""Maximum number of bytes recorded per output stream."""
 _DRAIN_TIMEOUT = 0.5
 """Seconds to wait for a client to close stderr, which shows that it has read all of it."""
 _FAILED = {126: "Command not executable", 127: "Command not found"}
-"""LXD's words by the status of a command that did not run. A shell gives these for what it was asked to run."""
+"""LXD's error messages for the exit statuses with which a shell reports a command that it could not run."""
 
 
 @dataclass(frozen=True)
 class CommandRequest:
-    """What a client wants to run. `width`, `height`: size of the terminal, 0 = not given. `user`, `group`: ids inside.
-    `directory` "": the home directory of root, or `/` for others."""
+    """A client's request to execute a command in a container.
+
+    Attributes:
+        width: Terminal width, or 0 if not given.
+        height: Terminal height, or 0 if not given.
+        user: UID inside the container.
+        group: GID inside the container.
+        directory: Working directory. "" means the home directory for root, and `/` for other users.
+    """
 
     command: list[str]
     environment: Mapping[str, str] = field(default_factory=dict)
@@ -54,7 +62,7 @@ class CommandRequest:
 
 
 class Execution:
-    """One command of a client in a container of this member."""
+    """One exec session in a container on this member."""
 
     def __init__(self, runner: Runner, found: Expanded, wanted: CommandRequest) -> None:
         self._runner = runner
@@ -66,24 +74,27 @@ class Execution:
             "\0" in text
             for text in (*wanted.command, wanted.directory, *wanted.environment, *wanted.environment.values())
         ):
-            raise Invalid("A command, its directory and its environment hold no zero bytes")
+            raise Invalid("The command, working directory and environment must not contain NUL bytes")
         if not (0 <= wanted.user < _MOST_ID and 0 <= wanted.group < _MOST_ID):
-            raise Invalid(f"User and group of a command are numbers from 0 to {_MOST_ID - 1}")
+            raise Invalid(f"The command's user and group must be numbers from 0 to {_MOST_ID - 1}")
         live = runner.live(found.id)
         if live is None or not live.running.alive:
             raise Invalid("Container is not running.")
         if live.is_frozen:
             raise Invalid("Container is frozen.")
         self._running = live.running
-        self._threads = f"commands of {found.id}"  # Not those that wait for its files.
+        self._threads = f"commands of {found.id}"  # Separate from the threads that may block on its files.
 
     def sockets(self) -> Sockets:
-        """The websockets that the client must connect."""
+        """Return the websockets that the client must connect to."""
         return Sockets(("0", CONTROL) if self._wanted.interactive else ("0", "1", "2", CONTROL))
 
     async def run(self, operation: Operation) -> None:
-        """Runs the command with what the client connects, or without any websocket, and leaves its status. NodeError
-        when there is no such command."""
+        """Run the command, with or without websockets, and store its exit status in the operation's metadata.
+
+        Raises:
+            NodeError: The command was not found or is not executable.
+        """
         output: dict[str, Any] = {}
         if operation.sockets is None:
             status, output = await self._run_alone(operation.id)
@@ -144,13 +155,13 @@ class Execution:
         return to_host(idmap_of(self._running.init), self._wanted.user, self._wanted.group)
 
     def _open_terminal(self) -> tuple[int, int]:
-        """Both ends of one with the size that was asked for."""
+        """Open a PTY of the requested size in the container, and return (master, slave)."""
         master, slave = open_terminal(self._running.init, *self._host_ids())
         resize(master, self._wanted.width, self._wanted.height)
         return master, slave
 
     async def _run_alone(self, operation: str) -> tuple[int, dict[str, Any]]:
-        """The status, and where the output was recorded, if it was."""
+        """Run the command without websockets. Return its exit status and the URLs of any recorded output."""
         if not self._wanted.record:
             nothing = os.open(os.devnull, os.O_RDWR)
             with await self._attach((nothing, nothing, nothing)) as command:
@@ -172,7 +183,7 @@ class Execution:
         return status, {"output": {str(number): f"{url}/{name}" for number, name in enumerate(names, 1)}}
 
     async def _attach(self, streams: tuple[int, ...]) -> Command:
-        """Starts the command with three streams, which are closed on our side."""
+        """Start the command with the given stdin, stdout and stderr descriptors, and close them in the daemon."""
         stdin, stdout, stderr = streams
         runtime = self._runner.runtime
         try:
@@ -195,7 +206,10 @@ class Execution:
             await close(self._threads, *set(streams))
 
     async def _environment(self) -> dict[str, str]:
-        """The container's, then the request's, then what is missing; nothing of ours."""
+        """Return the command's environment: defaults, overridden by the container's variables and then the request's.
+
+        Nothing is inherited from the daemon.
+        """
         given = environment(self._found.config) | dict(self._wanted.environment)
         has_snaps = "PATH" not in given and await reach(self._found.id, self._has_snaps)
         snaps = ":/snap/bin" if has_snaps else ""
@@ -222,7 +236,7 @@ async def _feed(socket: Socket, stdin: End) -> None:
 
 
 async def _show(output: End, socket: Socket) -> None:
-    """Passes what the command writes on; when the client has gone, the command may go on writing to nobody."""
+    """Forward a command's output to a websocket. After the client disconnects, the output is discarded."""
     try:
         await send_from(output.receive_some, socket)
     except trio.BrokenResourceError:
@@ -231,20 +245,27 @@ async def _show(output: End, socket: Socket) -> None:
 
 
 async def _record(output: End, path: Path) -> None:
-    """Keeps what a command writes. NodeError for too much. The command never has the file itself: root inside could
-    keep it, and fill the disk of the host."""
+    """Copy a command's output to a log file.
+
+    The command never gets the file descriptor, because container root could keep it and fill the host's disk.
+
+    Raises:
+        NodeError: The output exceeds the size limit.
+    """
     async with await trio.open_file(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
         left = _MOST_RECORDED
         while data := await output.receive_some():
             left -= len(data)
             if left < 0:
-                raise NodeError(f"The command writes more than {_MOST_RECORDED} bytes, and no more are recorded")
+                raise NodeError(f"Cannot record the command's output: it exceeds the limit of {_MOST_RECORDED} bytes")
             await file.write(data)
 
 
 async def _control(sockets: Sockets, command: Command, terminal: End | None) -> None:
-    """Signals and window sizes; what cannot be read is ignored. A client that dies takes its command along, one that
-    says goodbye does not (spec/rest.md 4.2)."""
+    """Handle signal and window resize messages on the control websocket, ignoring malformed ones.
+
+    The command is killed if the connection breaks, but not if the client closes it cleanly.
+    """
     control = await sockets.get(CONTROL)
     with suppress(trio.EndOfChannel):
         while True:
@@ -255,7 +276,7 @@ async def _control(sockets: Sockets, command: Command, terminal: End | None) -> 
 
 
 async def _heed_death(sockets: Sockets, outputs: Sequence[Socket], command: Command) -> None:
-    """Ends a command whose client died and never had a control socket to show it: nobody hears what it writes."""
+    """Kill a command if its output websockets break and the client never connected a control websocket."""
     for output in outputs:
         await output.wait_gone()
     if sockets.find(CONTROL) is None and all(output.is_broken for output in outputs):
@@ -263,7 +284,7 @@ async def _heed_death(sockets: Sockets, outputs: Sequence[Socket], command: Comm
 
 
 async def _hang_up(terminal: Socket, command: Command) -> None:
-    """Ends a command whose terminal has lost its client, with a goodbye or without: nobody can come back to it."""
+    """Kill an interactive command when its websocket closes, cleanly or not, since no client can reattach."""
     await terminal.wait_gone()
     command.signal(signal.SIGKILL)
 

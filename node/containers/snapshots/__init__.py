@@ -1,1 +1,1 @@
-"""Snapshots of containers, with or without the state of their processes."""
+"""Stateless and stateful container snapshots."""

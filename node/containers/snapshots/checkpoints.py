@@ -1,7 +1,8 @@
-"""The state of a container's processes, kept beside its files (spec/containers.md 4 and 10; CRIU).
+"""Manage the CRIU checkpoints of containers, which are stored in the container's volume next to its rootfs.
 
-Owns where it lies, what stands still meanwhile, and what a daemon that died in between left; refuses to know what it
-is kept for: a stop or a snapshot (`lifecycle.py` and `snapshots.py`)."""
+Checkpoints are used for stateful stops, stateful snapshots and live migration. Partial checkpoints left by a daemon
+crash are cleaned up at startup.
+"""
 
 import os
 import time
@@ -37,18 +38,20 @@ from lxdnode.node.storage.storage import Storage
 
 logger = structlog.get_logger(__name__)
 _LOG_LIMIT = 64 << 20
-"""Most bytes of a log of CRIU's that are kept."""
+"""Maximum number of bytes kept of a CRIU log."""
 
 
 def require(words: str) -> None:
-    """NodeError with `words` where there is no CRIU."""
+    """Raise NodeError if CRIU is not installed. The message starts with `words`."""
     if not checkpoint.is_installed():
         raise NodeError(f"{words} CRIU isn't installed.")
 
 
 async def rounds(config: Mapping[str, str]) -> Rounds | None:
-    """How the memory of a container is written before it moves; None for at once, also where the kernel cannot tell
-    what has changed."""
+    """Return the memory pre-dump settings for a live migration, from the `migration.incremental.memory` keys.
+
+    Returns None if pre-dumps are disabled or the kernel cannot track dirty pages.
+    """
     if not is_true(config.get("migration.incremental.memory")) or not await checkpoint.can_track_memory():
         return None
     goal, most = (config.get(f"migration.incremental.memory.{key}", "") for key in ("goal", "iterations"))
@@ -56,38 +59,50 @@ async def rounds(config: Mapping[str, str]) -> Rounds | None:
 
 
 class Checkpoints:
-    """Containers are given by id. Methods raise DriverError with CRIU's words."""
+    """Creates and removes container checkpoints. Methods take container IDs and raise DriverError with CRIU's output."""
 
     def __init__(self, node: Node, storage: Storage) -> None:
         self._node = node
         self._storage = storage
 
     def folder(self, id: str) -> Path:
-        """Where the state of a container's processes is, if it is kept."""
+        """Return the directory for a container's checkpoint."""
         container = expand(self._node.store.view(), id).container
         return self._storage.container_path(container.pool, container.name) / STATE
 
     async def kept(self, id: str, parts: Iterable[Part], undo: Undo, held: bool) -> checkpoint.Kept:
-        """The state from which a container is to go on, with interfaces that wait for it on the host. `held`: see
-        `checkpoint.Kept`. DriverError."""
+        """Create the host-side interfaces for a restore, and return the checkpoint to restore from.
+
+        Args:
+            held: Leave the restored processes frozen.
+
+        Raises:
+            DriverError: The container has a physical NIC, or an interface could not be created.
+        """
         ends = {}
         for nic in (part for part in parts if isinstance(part, Nic) and part.starts_as_pair):
-            if nic.type == "phys":  # liblxc refuses those of which it knows.
-                raise DriverError(f"Processes cannot go on with {nic.link} of the host: remove nic {nic.name} first")
+            if nic.type == "phys":  # liblxc itself rejects the physical NICs that it knows about.
+                raise DriverError(
+                    f"Cannot restore a checkpoint with physical host interface {nic.link}: remove NIC {nic.name} first"
+                )
             undo.add(f"remove interface {nic.host_name}", links.detach, nic, "")
             ends[nic.name] = await trio.to_thread.run_sync(links.make_waiting, nic)
         return checkpoint.Kept(self.folder(id), ends, held)
 
     def give_up(self, id: str) -> bool:
-        """Has the start fail with which a container's processes come back; False when none do."""
+        """Abort a container's CRIU restore, which fails its start. Return False if no restore is in progress."""
         return checkpoint.give_up(Paths(self._node.directory, expand(self._node.store.view(), id).name).logs)
 
     async def forget(self, id: str) -> None:
-        """Removes the state; nothing when there is none."""
+        """Delete a container's checkpoint, if it has one."""
         await tree.remove(self.folder(id))
 
     async def write_memory(self, runtime: Runtime, id: str, live: Live, rounds: Rounds) -> list[Pages]:
-        """Writes the memory of a container in rounds while it runs, where `written` goes on. DriverError."""
+        """Pre-dump the memory of a running container iteratively, in preparation for `written`.
+
+        Raises:
+            DriverError: A pre-dump failed.
+        """
         await self.forget(id)
         self._node.notes.put(CHECKPOINTS, id, Checkpoint())
         try:
@@ -108,10 +123,16 @@ class Checkpoints:
         before: Sequence[Pages] = (),
         folder: Path | None = None,
     ) -> AsyncIterator[None]:
-        """Writes the state of a container that runs. Its processes stand still within the block. After it they go on
-        and the state goes, or they end and it stays (`stop`; `forget_intent` follows). When anything fails, or this
-        daemon ends, they go on, and no state stays. `before`: what `write_memory` has written. `folder`: the state lies
-        there, and never stays."""
+        """Checkpoint a running container, and keep it frozen during the block.
+
+        By default the container then resumes and the checkpoint is deleted. After any failure or daemon exit, the
+        container resumes and no checkpoint is kept.
+
+        Args:
+            stop: Stop the container after the block and keep the checkpoint. The caller must then call `forget_intent`.
+            before: Pre-dumps returned by `write_memory`.
+            folder: Alternative directory for the checkpoint, which is then always deleted afterwards.
+        """
         state, is_kept = folder or self.folder(id), stop and folder is None
         if not before:
             await tree.remove(state)
@@ -133,7 +154,7 @@ class Checkpoints:
             raise
         if before:
             pages = [one.written for one in (*before, criu_images.pages(state))]
-            logger.info("memory was written in rounds", container=live.running.name, pages=pages)
+            logger.info("checkpointed container memory incrementally", container=live.running.name, pages=pages)
         if not is_kept:
             await tree.remove(state)
             self.forget_intent(id)
@@ -142,12 +163,15 @@ class Checkpoints:
         return Paths(self._node.directory, live.running.name)
 
     def forget_intent(self, id: str) -> None:
-        """What was noted has ended."""
+        """Delete a container's checkpoint intent record."""
         self._node.notes.delete(CHECKPOINTS, id)
 
     async def finish(self, running: Collection[str]) -> None:
-        """Completes stops that a daemon of before has begun, and removes states that are half written. `running`: the
-        ids of the containers that run."""
+        """Complete stateful stops that a daemon crash interrupted, and delete partial checkpoints.
+
+        Args:
+            running: IDs of the running containers.
+        """
         for id, intent in list(self._node.notes.all(CHECKPOINTS, Checkpoint)):
             with left_work(container=id):
                 await self._finish(id, intent, id in running)
@@ -157,7 +181,8 @@ class Checkpoints:
         if intent.folder:
             await tree.remove(Path(intent.folder))
         container = self._node.store.view().get(CONTAINERS, id)
-        if container is None or container.member != self._node.member:  # What has moved away is removed by who sent it.
+        # Finalizing the move deletes the data of a container that has left.
+        if container is None or container.member != self._node.member:
             return
         if runs or not intent.ends:
             await self.forget(id)
@@ -165,26 +190,26 @@ class Checkpoints:
         await self._node.store.transact(
             lambda draft: rules.transition(draft, id, STOPPED, stateful=True, last_state__power="STOPPED"),
             author=f"member:{self._node.member}",
-            request="stopped with its state",
+            request="record stateful stop",
         )
 
 
 def _subject(live: Live, paths: Paths) -> Subject:
-    if not live.running.alive:  # What stands for its init may be a hook on the host.
+    if not live.running.alive:  # The process that stands in for its init may be a hook on the host.
         raise DriverError(f"Container {live.running.name} is not running")
     mounts = [part.path for plugged in live.plugged.values() for part in plugged.parts if isinstance(part, Mount)]
     return Subject(live.running.init, live.running.groups, paths.configuration, mounts)
 
 
 def _keep_log(state: Path, logs: Path) -> None:
-    """Leaves CRIU's log of a dump that failed where clients find it."""
+    """Copy the log of a failed CRIU dump to the container's log directory, where clients can read it."""
     name = f"snapshot_dump_{time.strftime('%Y-%m-%dT%H:%M:%S')}.log"
     with suppress(FileNotFoundError), Root(state, ()) as root:
         (logs / name).write_bytes(root.read("dump.log", _LOG_LIMIT))
 
 
 def _sync(folder: Path) -> None:
-    """Sees to it that a power cut leaves all of a state."""
+    """Flush all files and directories of a checkpoint to disk, so that it survives a power loss."""
     for one in checkpoint.folders(folder):
         with Root(one, ()) as state:
             for name in state.list("/"):

@@ -1,7 +1,8 @@
-"""Containers that stand still while their files are copied, so that what belongs together is of one moment.
+"""Freeze a container while its files are copied, to get a consistent copy.
 
-Owns that they go on; refuses to copy anything. A daemon that dies meanwhile leaves one frozen whose document says that
-it runs: its successor lets it go on (`running/runner.py`)."""
+The container is always unfrozen afterwards. If the daemon crashes, the next daemon process unfreezes it, because its
+record says that it is running.
+"""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -14,8 +15,10 @@ from lxdnode.node.containers.running.live import Live
 
 
 def pause(live: Live | None) -> Still | None:
-    """What lets a container stand still for a block; None when nothing in it moves anyway. Whoever copies one holds its
-    lock, so that there is one pause at a time."""
+    """Return a context manager factory that freezes a container, or None if it is stopped or already frozen.
+
+    The caller must hold the container's lock, so that only one freeze is active at a time.
+    """
     return None if live is None or live.is_frozen else _Pause(live)
 
 
@@ -26,7 +29,7 @@ class _Pause:
     @asynccontextmanager
     async def __call__(self) -> AsyncIterator[None]:
         live = self.live
-        if not live.running.alive:  # It has ended meanwhile.
+        if not live.running.alive:  # It has exited in the meantime.
             yield
             return
         live.pausing = True

@@ -1,7 +1,7 @@
-"""What may be written about snapshots (spec/containers.md 10).
+"""Queries and transaction functions for container snapshot records.
 
-Owns their names, phases and LXD's words; refuses to touch the host, and to write what belongs to the container
-(`rules.py` does, a restore included)."""
+Nothing here touches the host or writes the container's own record.
+"""
 
 import time
 import uuid
@@ -30,22 +30,26 @@ from lxdnode.node.storage.snapshot_rules import check_name
 from lxdnode.node.store.documents import Draft, View, in_pieces
 
 KIND = "snapshot"
-"""Names of this kind are `CT/SNAP`."""
+"""Name index for snapshots. Names have the form `CONTAINER/SNAPSHOT`."""
 
 
 def url(container: str) -> str:
-    """Where the container of a snapshot is read, which is what most of its events name."""
+    """Return the API URL of a container, for use as the source of snapshot events."""
     return f"/1.0/containers/{container}"
 
 
 def all_of(view: View, container: str) -> list[tuple[str, Snapshot]]:
-    """(id, record) of the snapshots of a container (its id) that are ready, oldest first."""
+    """Return (ID, record) for each completed snapshot of the container with the given ID, oldest first."""
     found = [(id, one) for id, one in view.all(SNAPSHOTS, container) if one.phase == "created"]
     return sorted(found, key=lambda pair: (pair[1].created_at, pair[1].name))
 
 
 def find(view: View, container: str, name: str) -> tuple[str, Snapshot]:
-    """(id, record) of a snapshot of a container (its id) by the second part of its name. NotFound."""
+    """Return (ID, record) of a container's snapshot, given the container ID and the snapshot's short name.
+
+    Raises:
+        NotFound: There is no such snapshot.
+    """
     for id, snapshot in all_of(view, container):
         if snapshot.name == name:
             return id, snapshot
@@ -53,7 +57,7 @@ def find(view: View, container: str, name: str) -> tuple[str, Snapshot]:
 
 
 def unfinished(view: View, member: int) -> Iterator[tuple[str, Container, str, Snapshot]]:
-    """(container's id, container, id, record) of the snapshots on a member that are being made or deleted."""
+    """Yield (container ID, container, snapshot ID, snapshot) for a member's snapshots being created or deleted."""
     for container_id in sorted(view.state.groups(SNAPSHOTS.name)):
         container = view.get(CONTAINERS, container_id)
         if container is None or container.member != member:
@@ -64,7 +68,11 @@ def unfinished(view: View, member: int) -> Iterator[tuple[str, Container, str, S
 
 
 def as_container(view: View, container: str, snapshot: Snapshot) -> Expanded:
-    """A snapshot seen as the container that it was, under its full name. NotFound when the container has gone."""
+    """Return a snapshot as an expanded container named `CONTAINER/SNAPSHOT`.
+
+    Raises:
+        NotFound: The container no longer exists.
+    """
     owner = view.get(CONTAINERS, container)
     if owner is None:
         raise NotFound
@@ -91,7 +99,11 @@ def as_container(view: View, container: str, snapshot: Snapshot) -> Expanded:
 def reserve(
     draft: Draft, container: str, id: str, name: str, *, stateful: bool = False, expires_at: float = 0.0
 ) -> None:
-    """Writes a pending snapshot of what a container is now. NodeError when the name is taken."""
+    """Insert a pending snapshot record with the container's current configuration.
+
+    Raises:
+        NodeError: The name is already in use.
+    """
     check_name(name)
     owner, status = _owner(draft, container), draft.get(STATUS, container) or Status()
     snapshot = Snapshot(
@@ -123,7 +135,7 @@ def _put_new(draft: Draft, container: str, id: str, owner: str, snapshot: Snapsh
 
 
 def add(draft: Draft, container: str, snapshot: Snapshot) -> None:
-    """Writes a snapshot whose volume came with its container, by a copy or from a backup."""
+    """Insert the record of a snapshot whose volume was copied or imported together with its container."""
     owner = _owner(draft, container)
     profiles = [profile for one in snapshot.profiles if (profile := draft.get(PROFILES, one)) is not None]
     devices = on_pool(snapshot.devices, overlay(profiles, {}, snapshot.devices)[1], owner.pool)
@@ -132,15 +144,17 @@ def add(draft: Draft, container: str, snapshot: Snapshot) -> None:
 
 
 def change_pool(draft: Draft, container: str, pool: str) -> None:
-    """Puts the root disks of all snapshots of a container on the pool to which they have moved with it."""
+    """Point the root disks of all snapshots of a container at the pool to which the container has moved."""
     for id, snapshot in list(draft.all(SNAPSHOTS, container)):
         devices = on_pool(snapshot.devices, as_container(draft, container, snapshot).devices, pool)
         draft.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, devices=devices), container)
 
 
 def on_pool(devices: Devices, expanded: Devices, pool: str) -> Devices:
-    """The local devices of a container or snapshot with the root disk on `pool`, which may be another than the one that
-    it was copied from. One that came from a profile becomes its own, with its size."""
+    """Return the local devices of a container or snapshot with the root disk on `pool`.
+
+    If the pool changes, a root disk inherited from a profile becomes a local device and keeps its size.
+    """
     roots = [name for name, device in expanded.items() if is_root(device)]
     if len(roots) == 1 and expanded[roots[0]].get("pool") == pool:
         return devices
@@ -150,7 +164,7 @@ def on_pool(devices: Devices, expanded: Devices, pool: str) -> Devices:
 
 
 def confirm(draft: Draft, container: str, id: str) -> None:
-    """Makes a pending snapshot one that is ready."""
+    """Mark a pending snapshot as created."""
     owner, snapshot = _owner(draft, container), get(draft, container, id)
     draft.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, phase="created"), container)
     full = f"{owner.name}/{snapshot.name}"
@@ -159,7 +173,12 @@ def confirm(draft: Draft, container: str, id: str) -> None:
 
 
 def rename(draft: Draft, container: str, id: str, new: str) -> None:
-    """Gives a snapshot another name. Invalid, or AlreadyExists when it is taken."""
+    """Rename a snapshot record.
+
+    Raises:
+        Invalid: The new name is invalid.
+        AlreadyExists: The new name is in use.
+    """
     check_name(new)
     owner, snapshot = _owner(draft, container), get(draft, container, id)
     old_name, new_name = f"{owner.name}/{snapshot.name}", f"{owner.name}/{new}"
@@ -171,26 +190,26 @@ def rename(draft: Draft, container: str, id: str, new: str) -> None:
 
 
 def set_expiry(draft: Draft, container: str, id: str, expires_at: float) -> None:
-    """Set the Unix time at which a snapshot is deleted; 0 for never."""
+    """Set the Unix time at which a snapshot expires. 0 means never."""
     snapshot = get(draft, container, id)
     if snapshot.expires_at != expires_at:
         draft.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, expires_at=expires_at), container)
 
 
 def check_free(view: View, full: str) -> None:
-    """AlreadyExists when a snapshot bears the name `CT/SNAP`."""
+    """Raise AlreadyExists if a snapshot with the given `CONTAINER/SNAPSHOT` name exists."""
     if view.find(KIND, full) is not None:
         raise AlreadyExists(f"Name '{full}' already in use")
 
 
 def condemn(draft: Draft, container: str, id: str) -> None:
-    """Marks a snapshot for deletion: its volume goes next, whatever happens to the daemon."""
+    """Mark a snapshot as being deleted, so that its volume is removed even if the daemon crashes."""
     snapshot = get(draft, container, id)
     draft.put(SNAPSHOTS, id, msgspec.structs.replace(snapshot, phase="deleting"), container)
 
 
 def forget(draft: Draft, container: str, id: str) -> None:
-    """Deletes the documents of a snapshot whose volume has gone; nothing when there are none."""
+    """Delete a snapshot's records, if they exist, after its volume was removed."""
     owner, snapshot = draft.get(CONTAINERS, container), draft.get(SNAPSHOTS, id, container)
     if owner is None or snapshot is None:
         return
@@ -202,14 +221,16 @@ def forget(draft: Draft, container: str, id: str) -> None:
 
 
 def forget_all(draft: Draft, container: str) -> None:
-    """Deletes the documents of all snapshots of a container that goes."""
+    """Delete all snapshot records of a container that is being deleted."""
     for id in sorted(draft.documents(SNAPSHOTS.name, container)):
         forget(draft, container, id)
 
 
 def thin_out(view: View, container: str, last: Callable[[Draft], None]) -> Iterator[Callable[[Draft], None]]:
-    """Rules, each for a transaction of its own, that leave of a container which goes no more snapshots than
-    `forget_all` can delete in one; then the `last`, which does that."""
+    """Yield transaction functions that delete a container's snapshot records in batches, followed by `last`.
+
+    Each must run in its own transaction. One batch is left for `last` to delete with `forget_all`.
+    """
 
     def forget_some(ids: list[str], draft: Draft) -> None:
         for id in ids:
@@ -221,7 +242,7 @@ def thin_out(view: View, container: str, last: Callable[[Draft], None]) -> Itera
 
 
 def follow(draft: Draft, container: str, old: str, new: str) -> None:
-    """Gives the snapshots of a container that is renamed their names."""
+    """Update the full names of a container's snapshots after the container is renamed."""
     for id, snapshot in list(draft.all(SNAPSHOTS, container)):
         draft.unname(KIND, f"{old}/{snapshot.name}")
         draft.name(KIND, f"{new}/{snapshot.name}", id)
@@ -236,7 +257,11 @@ def _owner(draft: Draft, container: str) -> Container:
 
 
 def get(view: View, container: str, id: str) -> Snapshot:
-    """A snapshot by id. NotFound."""
+    """Return a snapshot record by ID.
+
+    Raises:
+        NotFound: There is no such snapshot.
+    """
     snapshot = view.get(SNAPSHOTS, id, container)
     if snapshot is None:
         raise NotFound

@@ -37,23 +37,23 @@ from lxdnode.raft.log import Log
 logger = structlog.get_logger(__name__)
 
 _SCAN_PAUSE = 0.5
-"""Seconds between two scans, so that a burst of changes costs only a few."""
+"""Minimum seconds between scans, so that a burst of changes causes only a few scans."""
 _MAX_SLEEP = 60.0
-"""Seconds after which the wall clock is read again: it can be set, and the host can be suspended."""
+"""Maximum seconds to sleep before reading the wall clock again, since it can be set and the host can be suspended."""
 _RETRY = 30.0
 _AT_ONCE = 4
 _CLOCK_ERROR = 86400.0
 """A cursor this many seconds in the future was written by a wrong clock, and would suspend the schedule until then."""
 _SLICE = 64
 Job = Callable[[str], Awaitable[None]]
-"""Takes the id of a container. Does nothing if it is no longer due."""
+"""A scheduler job. It takes a container ID and does nothing if it is no longer due."""
 
 
 class Scheduler:
-    """Runs the jobs that `snapshots.schedule` and the expiry dates of snapshots call for.
+    """Takes snapshots according to `snapshots.schedule` and deletes expired snapshots.
 
     Args:
-        spawn: Starts a task that lasts until the daemon stops.
+        spawn: Starts a background task that may run until the daemon stops.
     """
 
     def __init__(self, node: Node, snapshots: Snapshots, spawn: Callable[..., None]) -> None:
@@ -65,7 +65,7 @@ class Scheduler:
         self._turns = trio.CapacityLimiter(_AT_ONCE)
 
     async def run(self, log: Log) -> None:
-        """Start jobs as they become due, until cancelled."""
+        """Start snapshot and expiry jobs as they become due, until cancelled."""
         await self._node.ready.wait()
         async with trio.open_nursery() as nursery:
             await nursery.start(self._watch, log)
@@ -158,7 +158,7 @@ class Scheduler:
                     await self._snapshots.delete(id, snapshot.name, self._author, expired_by=time.time())
 
     async def _until_idle(self, id: str) -> None:
-        """Wait for a long operation on a container without occupying a turn that other containers need."""
+        """Wait for a container's current operation to finish, without occupying a concurrency slot."""
         if self._node.locks.holder(id):
             async with self._node.locks.hold(id, SCHEDULED):
                 pass
@@ -181,7 +181,7 @@ class Scheduler:
 
 
 def _active_schedule(found: Expanded) -> str:
-    """Return the schedule that applies to a container in its present state, or ""."""
+    """Return the snapshot schedule that applies to a container in its present state, or "" if none does."""
     # A container that restarts, or that stopped with its host, counts as running.
     will_start = found.config.get("volatile.last_state.power") == "RUNNING"
     is_running = found.status.state != STOPPED or (will_start and not is_false(found.config.get("boot.autostart")))
@@ -196,7 +196,10 @@ def _active_schedule(found: Expanded) -> str:
 
 
 def _next_due(found: Expanded) -> float:
-    """Return when the next snapshot is due. A time that passed while the container ran still counts after a stop."""
+    """Return the Unix time at which a container's next scheduled snapshot is due.
+
+    A due time that passed while the container was running still counts after it stops.
+    """
     cursor = found.status.schedule
     if cursor is None or cursor.schedule != found.config.get("snapshots.schedule"):
         return math.inf
@@ -216,7 +219,7 @@ def _put_cursor(draft: Draft, found: Expanded, schedule: str, now: float) -> Non
 
 
 def _advance_cursor(draft: Draft, before: Expanded, now: float) -> None:
-    """Mark every due time until `now` as done. After a long outage, one snapshot stands for all that were missed."""
+    """Mark all scheduled snapshots up to `now` as done. After a long outage, one snapshot replaces all missed ones."""
     found = expand(draft, before.id)
     if (found.container.member, found.status.schedule) != (before.container.member, before.status.schedule):
         raise NodeError(f'Cannot take the scheduled snapshot of "{found.name}": its member or schedule has changed')

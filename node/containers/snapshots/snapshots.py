@@ -1,7 +1,4 @@
-"""Snapshots of this member's containers: made, renamed, removed and restored (spec/containers.md 10).
-
-Owns the order of document and volume, and what a daemon that died left half done; refuses to write the state of
-processes (`checkpoints.py` does)."""
+"""Create, rename, delete and restore snapshots of this member's containers, with crash recovery."""
 
 import uuid
 from collections.abc import AsyncIterator, Callable
@@ -38,8 +35,11 @@ _NO_STATE = "Stateful snapshot restore requested by snapshot is stateless"
 
 
 class Snapshots:
-    """Containers are given by id, snapshots by the second part of their name. Methods raise NodeError with LXD's
-    words, or DriverError with the host's."""
+    """Manager for the container snapshots on this member.
+
+    Methods take a container ID and a snapshot's short name. They raise NodeError with LXD's messages, or DriverError if
+    a host operation fails.
+    """
 
     def __init__(self, node: Node, storage: Storage, containers: Lifecycle) -> None:
         self._node = node
@@ -71,7 +71,7 @@ class Snapshots:
         expires_at: float | None = None,
         on_confirm: Callable[[Draft], None] = lambda draft: None,
     ) -> str:
-        """Like `create`, for a caller that holds the container's lock.
+        """Create a snapshot as `create` does, for a caller that already holds the container's lock.
 
         Args:
             on_confirm: Runs in the transaction that confirms the snapshot. If it raises, the snapshot is deleted.
@@ -94,19 +94,19 @@ class Snapshots:
                 request=request,
                 waits=True,
             )
-            undo.add("forget the snapshot", self._forget, container, id)
-            undo.add("remove its volume", self._volumes.delete, owner.pool, owner.name, name)
+            undo.add("delete the snapshot record", self._forget, container, id)
+            undo.add("delete the snapshot volume", self._volumes.delete, owner.pool, owner.name, name)
             async with self._with_state(container, stateful):
                 still = None if stateful else pause(self._containers.runner.live(container))
                 with interruptible():
                     await self._volumes.create(owner.pool, owner.name, name, still)
             point_of_no_return()
             await self._node.store.transact(confirm, author=author, request=request, undo=undo)
-        await self._node.bookmark.move()  # Older documents would have it removed after a recovery.
+        await self._node.bookmark.move()  # Crash recovery from an older database state would delete the snapshot.
         return name
 
     async def _name_and_expiry(self, container: str, name: str, expires_at: float | None) -> tuple[str, float]:
-        """Fill in what a request for a snapshot has left to the container's configuration."""
+        """Return a new snapshot's name and expiry time, defaulting to `snapshots.pattern` and `snapshots.expiry`."""
         view, now = self._node.store.view(), datetime.now(local_zone())
         config = expand(view, container).config
         try:
@@ -127,7 +127,7 @@ class Snapshots:
 
     @asynccontextmanager
     async def _with_state(self, container: str, stateful: bool) -> AsyncIterator[None]:
-        """The state of the processes is among the files in the block, and they stand still meanwhile."""
+        """For a stateful snapshot, keep the container frozen with a checkpoint in its volume during the block."""
         if not stateful:
             yield
             return
@@ -136,7 +136,7 @@ class Snapshots:
             yield
 
     async def rename(self, container: str, name: str, new: str, author: str) -> None:
-        """Gives a snapshot another name."""
+        """Rename a snapshot and its volume."""
         await self._node.until_ready()
         async with self._containers.queued(container, "rename a snapshot"), Undo() as undo:
             self._containers.check_not_pinned(container)
@@ -145,7 +145,7 @@ class Snapshots:
             self._node.store.rehearse(lambda draft: snapshot_rules.rename(draft, container, id, new))
             await self._containers.data.finish_snapshot_rename(id)
             self._node.notes.put(SNAPSHOTS, id, SnapshotWork("rename", container, (name, new)))
-            undo.add(f"name it {name} again", self._containers.data.finish_snapshot_rename, id)
+            undo.add(f"rename the snapshot volume back to {name}", self._containers.data.finish_snapshot_rename, id)
             await self._volumes.rename(owner.pool, (owner.name, name), (owner.name, new))
             await self._node.store.transact(
                 lambda draft: snapshot_rules.rename(draft, container, id, new),
@@ -156,7 +156,7 @@ class Snapshots:
         self._forget_intent(id)
 
     async def delete(self, container: str, name: str, author: str, expired_by: float | None = None) -> None:
-        """Delete a snapshot. With `expired_by`, a Unix time, only if it has expired by then."""
+        """Delete a snapshot. If `expired_by` is given, delete it only if it has expired by that Unix time."""
 
         def condemn(draft: Draft, id: str) -> None:
             # Checked in the transaction: another member may have postponed the expiry, or taken the container.
@@ -179,9 +179,14 @@ class Snapshots:
             await self._forget(container, id)
 
     async def restore(self, container: str, name: str, stateful: bool, author: str) -> None:
-        """Makes a container, files and configuration, what its snapshot is. One that runs is killed, and started
-        again; when the files cannot be put back it stays stopped, with what came until then. `stateful`: its processes
-        are those of the snapshot, and run."""
+        """Restore a container's files and configuration from a snapshot.
+
+        A running container is killed and started again. If restoring the files fails, it stays stopped and partly
+        restored.
+
+        Args:
+            stateful: Start the container from the snapshot's checkpoint.
+        """
         await self._node.until_ready()
         async with self._containers.exclusive(container, "restore"):
             owner = self._owner(container)
@@ -195,7 +200,7 @@ class Snapshots:
             if stateful:
                 checkpoints.require("Failed to restore container state.")
             self._node.store.rehearse(lambda draft: rules.restore_snapshot(draft, container, id, self._containers.host))
-            self._lost_by(container, owner, id)  # For its refusal.
+            self._lost_by(container, owner, id)  # For validation only.
             self._node.store.check_quorum()
             await self._containers.data.finish_snapshot_rename(id)
             runs = self._containers.runner.live(container) is not None
@@ -207,13 +212,17 @@ class Snapshots:
                     self._node.notes.put(SNAPSHOTS, id, msgspec.structs.replace(intent, work="restore"))
                     await self._put_back(container, id, author, stateful)
                     self._node.notes.put(SNAPSHOTS, id, intent)
-            except Exception:  # Whatever it is, the container may be used from now on.
-                self._forget_intent(id)  # Not when the daemon ends in between: its successor finishes it.
+            except Exception:  # After any failure, the container may be used again.
+                self._forget_intent(id)  # Not on cancellation: the next daemon process completes the restore.
                 raise
             self._forget_intent(id)
 
     def _lost_by(self, container: str, owner: Container, id: str) -> dict[str, str]:
-        """The snapshots that go with a restore of this one: id -> name. NodeError when that is not allowed."""
+        """Return the names, by ID, of the newer snapshots that restoring a snapshot would destroy.
+
+        Raises:
+            NodeError: Snapshots would be destroyed and `zfs.remove_snapshots` is not enabled.
+        """
         pool = self._storage.driver(owner.pool)
         snapshots = dict(snapshot_rules.all_of(self._node.store.view(), container))
         newer = {one: snapshots[one].name for one in [*snapshots][[*snapshots].index(id) + 1 :]}
@@ -236,12 +245,14 @@ class Snapshots:
             await self._containers.runner.checkpoints.forget(container)
 
         def write(draft: Draft) -> None:
-            if self._containers.runner.reports.waiting(container):  # It tells of the files before, and their id map.
-                raise Unavailable("an earlier start or stop of the container is not reported yet")
+            # That report describes the previous files and their ID map.
+            if self._containers.runner.reports.waiting(container):
+                raise Unavailable("an earlier start or stop of the container has not been recorded in the database yet")
             rules.restore_snapshot(draft, container, id, self._containers.host, stateful=stateful)
 
         request = f"restore snapshot {owner.name}/{snapshot.name}"
-        for newer in lost:  # Their data have gone: no document may say that they are there. One change holds few.
+        # Their data is gone, so no record may list them as available. One transaction cannot hold many.
+        for newer in lost:
             condemn = partial(snapshot_rules.condemn, container=container, id=newer)
             await self._node.store.insist(condemn, author=author, request=request)
         await self._node.store.insist(write, author=author, request=request)
@@ -250,23 +261,28 @@ class Snapshots:
         await self._containers.data.limit(after)
         for newer, name in lost.items():
             await self._volumes.delete(owner.pool, owner.name, name)
-            with suppress(Unavailable):  # It follows, and the restore is complete without it.
+            with suppress(Unavailable):  # The deletion is queued, and the restore is complete without it.
                 await self._forget(container, newer)
 
-    # What a daemon that died has left.
+    # Crash recovery
 
     async def finish(self) -> None:
-        """Ends renames and restores that were begun, removes snapshots that are half made or half gone. A restore that
-        fails is given up: the container may be used from now on, and the next daemon would overwrite that."""
+        """Complete interrupted snapshot renames and restores, and delete partly created or deleted snapshots.
+
+        A restore that fails here is not retried: the container may be used afterwards, and a retry would overwrite
+        those changes.
+        """
         for id, intent in list(self._node.notes.all(SNAPSHOTS, SnapshotWork)):
             with left_work(snapshot=id):
                 try:
                     await self._finish_intent(id, intent)
-                except Exception as error:  # Whatever it is, no note of a restore may stay.
+                except Exception as error:  # A restore intent must not survive any kind of failure.
                     if intent.work == "rename":
                         raise
                     name = self._containers.runner.reports.name(intent.container)
-                    logger.error("a container may be half restored: restore it again", container=name, exc_info=error)
+                    logger.error(
+                        "container may be partly restored: restore the snapshot again", container=name, exc_info=error
+                    )
                 self._forget_intent(id)
         half = snapshot_rules.unfinished(self._node.store.view(), self._node.member)
         for container, owner, id, snapshot in list(half):
@@ -286,18 +302,18 @@ class Snapshots:
         author = f"member:{self._node.member}"
         if intent.work == "restore":
             await self._put_back(intent.container, id, author, intent.stateful)
-        if intent.runs and self._containers.runner.live(intent.container) is None:  # It starts with the daemon then.
+        if intent.runs and self._containers.runner.live(intent.container) is None:  # This makes it autostart.
             await self._node.store.transact(
                 lambda draft: rules.transition(draft, intent.container, STOPPED, last_state__power="RUNNING"),
                 author=author,
-                request="start again after a restore",
+                request="schedule restart after snapshot restore",
             )
 
     def _forget_intent(self, id: str) -> None:
         self._node.notes.delete(SNAPSHOTS, id, durably=True)
 
     async def _forget(self, container: str, id: str) -> None:
-        await self._node.forget(lambda draft: snapshot_rules.forget(draft, container, id), "forget snapshot")
+        await self._node.forget(lambda draft: snapshot_rules.forget(draft, container, id), "delete record of snapshot")
 
     def _owner(self, container: str) -> Container:
         found = self._node.store.view().get(CONTAINERS, container)

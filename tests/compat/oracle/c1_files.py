@@ -1,4 +1,4 @@
-"""Files of containers, in the form of the oracle's cases: see README.md here."""
+"""Oracle cases for the container file API. See README.md in this directory."""
 
 from dtlib import case
 

@@ -1,4 +1,4 @@
-"""Snapshots of containers, in the form of the oracle's cases: see README.md here."""
+"""Oracle cases for container snapshots. See README.md in this directory."""
 
 from dtlib import case
 

@@ -1,4 +1,4 @@
-"""Backups of containers, in the form of the oracle's cases: see README.md here."""
+"""Oracle cases for container backups. See README.md in this directory."""
 
 from dtlib import case
 

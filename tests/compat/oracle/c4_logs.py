@@ -1,4 +1,4 @@
-"""Logs of containers, in the form of the oracle's cases: see README.md here."""
+"""Oracle cases for container logs. See README.md in this directory."""
 
 from dtlib import case
 

@@ -1,4 +1,4 @@
-"""metadata.yaml and templates of containers, in the form of the oracle's cases: see README.md here."""
+"""Oracle cases for a container's metadata.yaml and template files. See README.md in this directory."""
 
 from dtlib import case
 

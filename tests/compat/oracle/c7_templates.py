@@ -1,4 +1,4 @@
-"""Templates of containers as they are rendered, in the form of the oracle's cases: see README.md here."""
+"""Oracle cases for template rendering. See README.md in this directory."""
 
 from dtlib import case
 
@@ -73,7 +73,7 @@ def language(t):
 
 @case("container_edit_metadata")
 def triggers(t):
-    """Which templates which event renders, and what becomes of files that exist."""
+    """Record which events render which templates, and what happens to existing files."""
     t.container("dt-1", config=CONFIG)
     whens = {
         "create": ["create"],

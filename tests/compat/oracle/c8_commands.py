@@ -1,4 +1,4 @@
-"""Commands of containers beyond the oracle's own cases, in their form: see README.md here."""
+"""Additional oracle cases for exec. See README.md in this directory."""
 
 from dtlib import case
 
@@ -8,7 +8,7 @@ P = C + "/dt-1/exec"
 
 @case("container_exec_signal_handling")
 def control(t):
-    """What the control socket takes that makes no sense leaves the command alone."""
+    """Invalid messages on the control socket do not affect the command."""
     t.container("dt-1", start=True)
     wait = ["sh", "-c", "trap 'echo told; exit 7' TERM; echo ready; while :; do sleep 0.1; done"]
     nonsense = [
@@ -57,7 +57,7 @@ def odd(t):
 
 @case("core")
 def stopped(t):
-    """A container that ends under its commands."""
+    """A container is stopped while a command runs in it."""
     t.container("dt-1", start=True)
     r = t.POST(P, {"command": ["sleep", "60"], "wait-for-websocket": False}, wait=False)
     t.quiet("PUT", C + "/dt-1/state", {"action": "stop", "force": True, "timeout": 0})

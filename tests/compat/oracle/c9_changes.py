@@ -1,4 +1,4 @@
-"""Changes of containers: merges, ETags, copies and lists, in the form of the oracle's cases: see README.md here."""
+"""Oracle cases for container updates, ETags, copies and lists. See README.md in this directory."""
 
 from dtlib import case
 
@@ -128,7 +128,7 @@ def copies(t):
 
 @case("core")
 def states(t):
-    """A frozen container through everything, and words of actions that do not fit."""
+    """Operations on a frozen container, and invalid state actions."""
     t.container("dt-1", start=True)
     S = C + "/dt-1/state"
 
